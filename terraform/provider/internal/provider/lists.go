@@ -10,6 +10,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/list"
 	"github.com/hashicorp/terraform-plugin-framework/list/schema"
+	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
@@ -89,26 +90,12 @@ func (l *streamList) ListResourceConfigSchema(_ context.Context, _ list.ListReso
 }
 
 func (l *streamList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
-	var config struct {
-		Tenant types.String `tfsdk:"tenant"`
-	}
-	diags := req.Config.Get(ctx, &config)
-	tenant := config.Tenant.ValueString()
-	if tenant == "" && !diags.HasError() {
-		var err error
-		if tenant, err = l.tenant(ctx); err != nil {
-			report(&diags, "Cannot determine the tenant", err, nil)
-		}
-	}
-	if diags.HasError() {
+	var tenant types.String
+	if diags := req.Config.GetAttribute(ctx, path.Root("tenant"), &tenant); diags.HasError() || !l.resolveTenant(ctx, &tenant, &diags) {
 		stream.Results = list.ListResultsStreamDiagnostics(diags)
 		return
 	}
-	streamResults(ctx, req, stream, l.streamsOf(tenant), func(row *v1.Stream) (listItem, diag.Diagnostics) {
-		model := streamModel{Labels: types.MapNull(types.StringType), Regions: types.SetNull(types.StringType), RegionRetention: types.MapNull(regionRetentionType)}
-		diags := model.setFrom(ctx, row)
-		return listItem{identity: model.identity(), model: &model}, diags
-	})
+	streamResults(ctx, req, stream, l.streamsOf(tenant.ValueString()), func(row *v1.Stream) (listItem, diag.Diagnostics) { return l.itemOf(ctx, row) })
 }
 
 func (l *accountList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {

@@ -120,7 +120,7 @@ type deletedContract struct {
 // inheritContract gives a new stream the contract of the one that it replaces. Terraform plans no change for the contract's resource,
 // which has only the stream's name. A failure is a warning, because an error would taint the stream.
 func (c *clusterClient) inheritContract(ctx context.Context, stream *streamModel, diags *diag.Diagnostics) {
-	saved, _ := c.deletedContracts.Load(stream.title())
+	saved, _ := c.deletedContracts.Load(stream.key())
 	old, isReplaced := saved.(deletedContract)
 	if !isReplaced {
 		return
@@ -128,8 +128,8 @@ func (c *clusterClient) inheritContract(ctx context.Context, stream *streamModel
 	if proto.Size(old.contract) > 0 {
 		_, old.err = c.schemas.PutStreamContract(ctx, &v1.PutStreamContractRequest{Stream: stream.ref(), Contract: old.contract})
 	}
-	diags.AddWarning("The stream "+stream.title()+" was replaced", replacementEffects)
+	diags.AddWarning("The stream "+stream.key()+" was replaced", replacementEffects)
 	if old.err != nil && !hasReason(old.err, meridian.ReasonVersionUnsupported) {
-		diags.AddWarning("The new stream "+stream.title()+" has no contract", "It accepts any event. To restore a meridian_stream_contract, apply again.\n\n"+errorDetail(old.err))
+		diags.AddWarning("The new stream "+stream.key()+" has no contract", "It accepts any event. To restore a meridian_stream_contract, apply again.\n\n"+errorDetail(old.err))
 	}
 }

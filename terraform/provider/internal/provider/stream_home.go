@@ -107,10 +107,10 @@ func (m *streamModel) planHome(state *streamModel, isCreated bool, isCovered fun
 	case m.HomeRegion.Equal(state.HomeRegion), m.HomeRegion.IsNull() && (m.isOrdered() || isCovered()):
 		m.CurrentHomeRegion = state.CurrentHomeRegion
 	case m.HomeRegion.IsNull():
-		diags.AddAttributeError(path.Root("home_region"), "Cannot remove the home of the stream "+state.title(),
+		diags.AddAttributeError(path.Root("home_region"), "Cannot remove the home of the stream "+state.key(),
 			fmt.Sprintf("A stream's kind cannot change. Set home_region = %s, or create a new stream and publish to it instead.", state.HomeRegion))
 	case state.CurrentHomeRegion.IsNull():
-		diags.AddAttributeError(path.Root("home_region"), "Cannot add a home to the stream "+state.title(),
+		diags.AddAttributeError(path.Root("home_region"), "Cannot add a home to the stream "+state.key(),
 			"A stream's kind cannot change. Remove home_region, or create a new stream and publish to it instead.")
 	}
 }
@@ -120,7 +120,7 @@ func (m *streamModel) warnIfAwayFromHome(diags *diag.Diagnostics) {
 	if m.HomeRegion.IsNull() || m.HomeRegion.Equal(m.CurrentHomeRegion) {
 		return
 	}
-	diags.AddAttributeWarning(path.Root("home_region"), "The home of the stream "+m.title()+" is not in its preferred region",
+	diags.AddAttributeWarning(path.Root("home_region"), "The home of the stream "+m.key()+" is not in its preferred region",
 		fmt.Sprintf("The home was moved to region %s outside Terraform, and Terraform does not move it back. To fail back, run `%s`. To keep this home, set home_region = %s.",
 			m.CurrentHomeRegion.ValueString(), m.moveCommand(), m.CurrentHomeRegion))
 }
@@ -151,32 +151,26 @@ func (m *streamModel) isAddingHomeRegion(state *streamModel) bool {
 }
 
 // updateHome applies changes of home_region and automatic_failover. It returns nil if there are none.
-func (r *streamResource) updateHome(ctx context.Context, state, plan *streamModel) (*v1.Stream, diag.Diagnostics) {
-	request := &v1.MoveHomeRequest{Stream: plan.ref()}
-	if !plan.HomeRegion.Equal(state.HomeRegion) {
-		request.Region = plan.HomeRegion.ValueString()
+func (m *streamModel) updateHome(ctx context.Context, c *operation, state *streamModel, current *v1.Stream) (*v1.Stream, error) {
+	request := &v1.MoveHomeRequest{Stream: m.ref()}
+	if !m.HomeRegion.Equal(state.HomeRegion) {
+		request.Region = m.HomeRegion.ValueString()
 	}
-	if !plan.isOrdered() && !plan.AutomaticFailover.Equal(state.AutomaticFailover) {
-		request.AutomaticFailover = plan.AutomaticFailover.ValueBoolPointer()
+	if !m.isOrdered() && !m.AutomaticFailover.Equal(state.AutomaticFailover) {
+		request.AutomaticFailover = m.AutomaticFailover.ValueBoolPointer()
 	}
 	if state.CurrentHomeRegion.IsNull() || request.Region == "" && request.AutomaticFailover == nil {
 		return nil, nil
 	}
-	var diags diag.Diagnostics
 	// MoveHome would move the whole tenant.
-	if r.failsOverWithTenant(ctx, plan.ref(), &diags) {
-		diags.AddWarning("The stream "+plan.title()+" fails over with its tenant",
+	if hasTenantHome(current) {
+		c.diags.AddWarning("The stream "+m.key()+" fails over with its tenant",
 			"Its `home_region` and `automatic_failover` have no effect. To move the home, set `home_region` of the meridian_tenant.")
+		return nil, nil
 	}
-	if len(diags) > 0 {
-		return nil, diags
+	response, err := c.regions.MoveHome(ctx, request)
+	if err != nil && strings.Contains(err.Error(), "--force") {
+		err = withAdvice(err, "Terraform never forces a move. To force it, run `"+m.moveCommand()+" --force`, then apply again.")
 	}
-	response, err := r.regions.MoveHome(ctx, request)
-	if err != nil {
-		if strings.Contains(err.Error(), "--force") {
-			err = withAdvice(err, "Terraform never forces a move. To force it, run `"+plan.moveCommand()+" --force`, then apply again.")
-		}
-		report(&diags, "The home of the stream "+plan.title()+" was not changed", err, nil)
-	}
-	return response.GetStream(), diags
+	return response.GetStream(), err
 }

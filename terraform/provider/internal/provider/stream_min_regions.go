@@ -20,7 +20,7 @@ func minRegions() schema.Int64Attribute {
 
 // minRegionsUnsupported returns the diagnostic for a response that lacks the requested min_regions. Older nodes drop unknown fields.
 func (m *streamModel) minRegionsUnsupported() diag.DiagnosticWithPath {
-	return diag.NewAttributeErrorDiagnostic(path.Root("min_regions"), "The stream "+m.title()+" does not wait for other regions",
+	return diag.NewAttributeErrorDiagnostic(path.Root("min_regions"), "The stream "+m.key()+" does not wait for other regions",
 		"The node that handled the request runs an older version that does not support min_regions. All other settings were applied. "+
 			"Upgrade the cluster's nodes, then apply again.")
 }

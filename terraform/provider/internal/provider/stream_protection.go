@@ -43,7 +43,7 @@ func (c *clusterClient) canProtect(ctx context.Context, diags *diag.Diagnostics)
 // rejectIfProtected reports an error if the stream is protected from deletion.
 func (m *streamModel) rejectIfProtected(diags *diag.Diagnostics) {
 	if m.DeletionProtection.ValueBool() {
-		diags.AddAttributeError(path.Root("deletion_protection"), "The stream "+m.title()+" is protected from deletion",
+		diags.AddAttributeError(path.Root("deletion_protection"), "The stream "+m.key()+" is protected from deletion",
 			"Deleting the stream would delete its events in every region.\n\n"+
 				"If you only changed the block's name or key, add a `moved` block to keep the stream. "+
 				"To stop managing it with Terraform, use a `removed` block or `terraform state rm`. "+

@@ -15,7 +15,6 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
-	"github.com/hashicorp/terraform-plugin-framework/resource/identityschema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/booldefault"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
@@ -38,7 +37,9 @@ const (
 		"copies the contract to it, and a second apply recreates the groups and queues that this configuration manages."
 )
 
-type streamResource struct{ baseResource }
+type streamResource struct {
+	rowResource[streamModel, v1.Stream, *streamModel]
+}
 
 // StreamFields has the attributes that the resource model converts without further code.
 type StreamFields struct {
@@ -70,15 +71,8 @@ type streamModel struct {
 	EffectiveProtection types.Bool   `tfsdk:"effective_deletion_protection"`
 }
 
-type streamIdentity struct {
-	Tenant types.String `tfsdk:"tenant"`
-	Name   types.String `tfsdk:"name"`
-}
-
-func (m *streamModel) identity() streamIdentity { return streamIdentity{m.Tenant, m.Name} }
-
-// title returns TENANT/NAME, which is used in messages and as the import ID.
-func (m *streamModel) title() string {
+// key returns TENANT/NAME, which is used in messages and as the import ID.
+func (m *streamModel) key() string {
 	return m.Tenant.ValueString() + "/" + m.Name.ValueString()
 }
 
@@ -86,16 +80,16 @@ func (m *streamModel) ref() *v1.StreamRef {
 	return &v1.StreamRef{Tenant: m.Tenant.ValueString(), Stream: m.Name.ValueString()}
 }
 
-func (r *streamResource) Metadata(_ context.Context, req resource.MetadataRequest, resp *resource.MetadataResponse) {
-	resp.TypeName = req.ProviderTypeName + "_stream"
+func (*streamModel) kind() rowKind {
+	return rowKind{name: "stream", id: optionalTenant + "{name}", importedAs: "by the ID `TENANT/NAME` or `NAME`", errorPaths: streamErrorPaths}
 }
 
-func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
+func (*streamModel) schema() schema.Schema {
 	useState := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
-	resp.Schema = schema.Schema{
+	return schema.Schema{
 		MarkdownDescription: "A stream, the equivalent of a Kafka topic. Terraform leaves settings that you never configured unchanged, and resets a setting to " +
 			"its default when you remove it. `partitions` and `labels` hold the configured values; " +
-			"`effective_partitions` and `effective_labels` hold the values in the cluster. Import it by the ID `TENANT/NAME` or `NAME`.",
+			"`effective_partitions` and `effective_labels` hold the values in the cluster.",
 		Attributes: map[string]schema.Attribute{
 			"tenant": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: useState, Validators: []validator.String{nameValidator{"tenant"}},
 				MarkdownDescription: "Tenant that the stream belongs to. Defaults to the provider's tenant. Changing it replaces the stream."},
@@ -137,13 +131,6 @@ func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 	}
 }
 
-func (r *streamResource) IdentitySchema(_ context.Context, _ resource.IdentitySchemaRequest, resp *resource.IdentitySchemaResponse) {
-	resp.IdentitySchema = identityschema.Schema{Attributes: map[string]identityschema.Attribute{
-		"tenant": identityschema.StringAttribute{OptionalForImport: true, Description: "Tenant of the stream. Defaults to the provider's tenant."},
-		"name":   identityschema.StringAttribute{RequiredForImport: true, Description: "Name of the stream."},
-	}}
-}
-
 // ModifyPlan enforces deletion protection, and fills in the computed values that are already known.
 func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan streamModel
@@ -153,7 +140,7 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 	}
 	if req.Plan.Raw.IsNull() {
 		if state.rejectIfProtected(&resp.Diagnostics); !resp.Diagnostics.HasError() {
-			resp.Diagnostics.AddWarning("The stream "+state.title()+" will be deleted with its events", "The events are deleted in every region. "+
+			resp.Diagnostics.AddWarning("The stream "+state.key()+" will be deleted with its events", "The events are deleted in every region. "+
 				"If you only changed the block's name or key, add a `moved` block.")
 		}
 		return
@@ -163,9 +150,9 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 	desired := plan.withDefaultsForRemoved(&state)
 	if !isNew {
 		state.planReplacement(&plan, resp)
-		warnIfRegionsOmitted("stream "+state.title(), state.Regions, plan.Regions, &resp.Diagnostics)
+		warnIfRegionsOmitted("stream "+state.key(), state.Regions, plan.Regions, &resp.Diagnostics)
 		if plan.Partitions.IsNull() && !state.Partitions.IsNull() && len(resp.RequiresReplace) == 0 {
-			resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" keeps its partitions",
+			resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.key()+" keeps its partitions",
 				fmt.Sprintf("Partitions cannot be removed, so the stream still has %d after you remove this attribute.", state.EffectivePartitions.ValueInt64()))
 		}
 	}
@@ -222,28 +209,27 @@ func (m *streamModel) planReplacement(plan *streamModel, resp *resource.ModifyPl
 		}
 		resp.RequiresReplace.Append(path.Root(name))
 		m.rejectIfProtected(&resp.Diagnostics)
-		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The stream "+m.title()+" will be deleted with its events",
+		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The stream "+m.key()+" will be deleted with its events",
 			"The "+name+" of a stream cannot be changed. "+replacementEffects)
 	}
 }
 
 // setFrom copies the stream's settings from the cluster's response. Attributes that are not configured stay null.
-func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagnostics {
+func (m *streamModel) setFrom(stream *v1.Stream) {
 	settings := stream.GetSettings()
 	imported := m.ID.IsNull()
 	m.ID = types.StringValue(strconv.FormatUint(stream.GetId(), 10))
 	m.Tenant, m.Name = types.StringValue(stream.GetName().GetTenant()), types.StringValue(stream.GetName().GetStream())
 	m.EffectivePartitions = types.Int64Value(int64(settings.GetPartitions()))
-	labels := settings.GetLabels()
-	if labels == nil {
-		labels = map[string]string{}
+	labels := map[string]attr.Value{}
+	for key, value := range settings.GetLabels() {
+		labels[key] = types.StringValue(value)
 	}
-	var diags diag.Diagnostics
-	m.EffectiveLabels, diags = types.MapValueFrom(ctx, types.StringType, labels)
+	m.EffectiveLabels = types.MapValueMust(types.StringType, labels)
 	if imported || m.Partitions.ValueInt64() > m.EffectivePartitions.ValueInt64() {
 		m.Partitions = m.EffectivePartitions
 	}
-	m.setLabelsFrom(labels, imported)
+	m.setLabelsFrom(settings.GetLabels(), imported)
 	if m.DeletionProtection.IsNull() {
 		m.DeletionProtection = types.BoolValue(true)
 	}
@@ -256,8 +242,7 @@ func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagn
 		m.DeadLettersOf = refreshedText(m.DeadLettersOf, settings.GetDeadLettersOf())
 	}
 	m.setHomeFrom(stream, imported)
-	diags.Append(m.setOverridesFrom(ctx, settings, imported)...)
-	return diags
+	m.setOverridesFrom(settings, imported)
 }
 
 // applyTo writes the configured attributes into settings, and leaves the other fields unchanged.
@@ -292,169 +277,123 @@ var streamErrorPaths = errorPaths{
 	"TENANT_NOT_FOUND":    path.Root("tenant"),
 }
 
-func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
-	var plan streamModel
-	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) || !r.resolveTenant(ctx, &plan.Tenant, &resp.Diagnostics) {
-		return
+func (m *streamModel) fetch(ctx context.Context, c *operation) (*v1.Stream, error) {
+	stream, err := c.fetchStream(ctx, m.Tenant.ValueString(), m.Name.ValueString())
+	if isNew := m.ID.ValueString() == ""; isNew && stream != nil && c.dryRun != nil && c.dryRun.assumeReplaced(ctx, stream, m.key()) {
+		return nil, nil
 	}
-	settings := &v1.StreamSettings{Partitions: defaultPartitions, Home: plan.initialHome(), DeadLettersOf: plan.DeadLettersOf.ValueString()}
-	if !appendOK(&resp.Diagnostics, plan.applyTo(ctx, settings)) {
-		return
-	}
-	var existing *v1.Stream
-	var response *v1.CreateStreamResponse
-	err := r.locks.withLock("stream "+plan.title(), func(*bool) (err error) {
-		// CreateStream would silently adopt a stream with identical settings, and a later destroy would delete another application's events.
-		existing, err = r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
-		if existing != nil && r.dryRun != nil && r.dryRun.assumeReplaced(ctx, existing, plan.title()) {
-			existing = nil
-		}
-		if err != nil || existing != nil {
-			return err
-		}
-		if err = r.checkPlacementSupported(ctx, settings); err != nil {
-			return err
-		}
-		response, err = r.streams.CreateStream(ctx, &v1.CreateStreamRequest{Stream: plan.ref(), Settings: settings, TimeoutMs: r.timeoutMs()})
-		return err
-	})
-	if existing != nil || hasReason(err, "STREAM_EXISTS") {
-		resp.Diagnostics.AddAttributeError(path.Root("name"), "The stream "+plan.title()+" already exists",
-			"If another application uses this stream, choose a different name. "+howToImport("meridian_stream", plan.title()))
-		return
-	}
-	if err != nil {
-		report(&resp.Diagnostics, "The stream "+plan.title()+" was not created", err, streamErrorPaths)
-		return
-	}
-	r.inheritContract(ctx, &plan, &resp.Diagnostics)
-	warnOfUnconfirmed(&resp.Diagnostics, plan.title(), response.GetUnheard())
-	r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), response.GetStream())
-	desired, plannedHome := plan.MinRegions, plan.CurrentHomeRegion
-	resp.Diagnostics.Append(plan.setFrom(ctx, response.GetStream())...)
-	if !plannedHome.IsUnknown() {
-		// Terraform would replace a stream that differs from the plan. The next refresh reads a home that was inherited from the tenant.
-		plan.CurrentHomeRegion = plannedHome
-	}
-	if !plan.MinRegions.Equal(desired) {
-		// An error would make Terraform replace the stream, so only warn. The next plan shows the difference.
-		unknown := plan.minRegionsUnsupported()
-		resp.Diagnostics.AddAttributeWarning(unknown.Path(), unknown.Summary(), unknown.Detail())
-		plan.MinRegions = desired
-	}
-	resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(response.GetStream()))...)
-	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, plan.identity())...)
-	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
+	return stream, err
 }
 
-func (r *streamResource) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
-	var state streamModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
-		return
+// read also records the stream's version, and warns about changes that an apply does not undo.
+func (m *streamModel) read(ctx context.Context, c *operation) (*v1.Stream, error) {
+	stream, err := c.stream(ctx, m.Tenant.ValueString(), m.Name.ValueString())
+	if err != nil || stream == nil {
+		return nil, err
 	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
+	if id := m.ID.ValueString(); id != "" && id != strconv.FormatUint(stream.GetId(), 10) {
+		c.diags.AddWarning("The stream "+m.key()+" was recreated outside Terraform",
+			"The stream in the state was deleted, and a new stream with the same name and its own events was created. "+howToImport("meridian_stream", m.key()))
+		return nil, nil
 	}
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, state.identity())...)
-	stream, err := r.stream(ctx, state.Tenant.ValueString(), state.Name.ValueString())
-	if err == nil {
-		stream, err = state.withoutRemovedRegions(ctx, r.clusterClient, stream)
+	if m.CurrentHomeRegion = currentHome(stream.GetSettings()); !hasTenantHome(stream) {
+		m.warnIfAwayFromHome(c.diags)
 	}
-	if err != nil {
-		report(&resp.Diagnostics, "The stream "+state.title()+" could not be read", err, streamErrorPaths)
-		return
-	}
-	if id := state.ID.ValueString(); stream != nil && id != "" && id != strconv.FormatUint(stream.GetId(), 10) {
-		resp.Diagnostics.AddWarning("The stream "+state.title()+" was recreated outside Terraform",
-			"The stream in the state was deleted, and a new stream with the same name and its own events was created. "+howToImport("meridian_stream", state.title()))
-		stream = nil
-	}
-	if stream == nil {
-		resp.State.RemoveResource(ctx)
-		return
-	}
-	resp.Diagnostics.Append(state.setFrom(ctx, stream)...)
-	if !hasTenantHome(stream) {
-		state.warnIfAwayFromHome(&resp.Diagnostics)
-	}
-	if actual := state.EffectivePartitions.ValueInt64(); !state.Partitions.IsNull() && state.Partitions.ValueInt64() < actual {
-		resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" has more partitions than are configured",
+	if actual := int64(stream.GetSettings().GetPartitions()); !m.Partitions.IsNull() && m.Partitions.ValueInt64() < actual {
+		c.diags.AddAttributeWarning(path.Root("partitions"), "The stream "+m.key()+" has more partitions than are configured",
 			fmt.Sprintf("The number of partitions was increased to %d outside Terraform, and cannot be reduced. Set partitions = %d.", actual, actual))
 	}
-	resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(stream))...)
-	resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
-	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
+	c.diags.Append(c.private.SetKey(ctx, versionKey, encodeVersion(stream))...)
+	return m.withoutRemovedRegions(ctx, c.clusterClient, stream)
 }
 
-func (r *streamResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
-	var state, plan streamModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
-		return
+func (m *streamModel) create(ctx context.Context, c *operation) error {
+	settings := &v1.StreamSettings{Partitions: defaultPartitions, Home: m.initialHome(), DeadLettersOf: m.DeadLettersOf.ValueString()}
+	if !appendOK(c.diags, m.applyTo(ctx, settings)) {
+		return errReported
 	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
+	if err := c.checkPlacementSupported(ctx, settings); err != nil {
+		return err
 	}
-	encoded, diags := req.Private.GetKey(ctx, versionKey)
-	if !appendOK(&resp.Diagnostics, diags) {
-		return
+	response, err := c.streams.CreateStream(ctx, &v1.CreateStreamRequest{Stream: m.ref(), Settings: settings, TimeoutMs: c.timeoutMs()})
+	if hasReason(err, "STREAM_EXISTS") {
+		return errAlreadyExists
 	}
-	expectedVersion, _ := strconv.ParseUint(string(encoded), 10, 64)
-	desired := plan.withDefaultsForRemoved(&state)
-	if plan.Partitions.Equal(state.Partitions) {
+	if err != nil {
+		return err
+	}
+	c.inheritContract(ctx, m, c.diags)
+	warnOfUnconfirmed(c.diags, m.key(), response.GetUnheard())
+	c.streamsOf(m.Tenant.ValueString()).put(m.Name.ValueString(), response.GetStream())
+	desired, plannedHome := m.MinRegions, m.CurrentHomeRegion
+	m.setFrom(response.GetStream())
+	if !plannedHome.IsUnknown() {
+		// Terraform would replace a stream that differs from the plan. The next refresh reads a home that was inherited from the tenant.
+		m.CurrentHomeRegion = plannedHome
+	}
+	if !m.MinRegions.Equal(desired) {
+		// An error would make Terraform replace the stream, so only warn. The next plan shows the difference.
+		unknown := m.minRegionsUnsupported()
+		c.diags.AddAttributeWarning(unknown.Path(), unknown.Summary(), unknown.Detail())
+		m.MinRegions = desired
+	}
+	c.diags.Append(c.private.SetKey(ctx, versionKey, encodeVersion(response.GetStream()))...)
+	return nil
+}
+
+func (m *streamModel) put(ctx context.Context, c *operation, before *streamModel, current *v1.Stream) error {
+	if before == nil {
+		return m.create(ctx, c)
+	}
+	desired := m.withDefaultsForRemoved(before)
+	if m.Partitions.Equal(before.Partitions) {
 		// Partitions may have been added outside Terraform.
 		desired.Partitions = types.Int64Null()
 	}
 	// The home must leave a region before that region is removed, and can enter a region only after it is added.
-	steps := []func() (*v1.Stream, diag.Diagnostics){
-		func() (*v1.Stream, diag.Diagnostics) { return r.updateHome(ctx, &state, desired) },
-		func() (*v1.Stream, diag.Diagnostics) { return r.updateStream(ctx, desired, expectedVersion) },
+	steps := []func() (*v1.Stream, error){
+		func() (*v1.Stream, error) { return desired.updateHome(ctx, c, before, current) },
+		func() (*v1.Stream, error) { return desired.updateSettings(ctx, c, current) },
 	}
-	if plan.isAddingHomeRegion(&state) {
+	if m.isAddingHomeRegion(before) {
 		slices.Reverse(steps)
 	}
 	var stream *v1.Stream
 	for _, step := range steps {
-		changed, diags := step()
-		if !appendOK(&resp.Diagnostics, diags) {
-			return
+		changed, err := step()
+		if err != nil {
+			return err
 		}
 		stream = cmp.Or(changed, stream)
 	}
 	if stream != nil {
-		r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), stream)
+		c.streamsOf(m.Tenant.ValueString()).put(m.Name.ValueString(), stream)
 		// Terraform requires the planned values unchanged. With ignore_changes, the labels can hold the old value of a topic setting,
 		// and the home can have changed since the plan.
-		planned := plan
-		resp.Diagnostics.Append(plan.setFrom(ctx, stream)...)
-		plan.Labels, plan.CurrentHomeRegion, plan.AutomaticFailover = planned.Labels, planned.CurrentHomeRegion, planned.AutomaticFailover
-		resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(stream))...)
+		planned := *m
+		m.setFrom(stream)
+		m.Labels, m.CurrentHomeRegion, m.AutomaticFailover = planned.Labels, planned.CurrentHomeRegion, planned.AutomaticFailover
+		c.diags.Append(c.private.SetKey(ctx, versionKey, encodeVersion(stream))...)
 	}
-	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, plan.identity())...)
+	return nil
 }
 
-// updateStream applies the planned settings, unless the stream has changed since the plan. It returns nil if the stream already has them.
-func (r *streamResource) updateStream(ctx context.Context, plan *streamModel, expectedVersion uint64) (*v1.Stream, diag.Diagnostics) {
-	var diags diag.Diagnostics
-	current, err := r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
-	if err != nil || current == nil {
-		if err == nil {
-			err = fmt.Errorf("the stream was deleted after the plan was created. Plan and apply again to recreate it")
-		}
-		report(&diags, "The stream "+plan.title()+" was not changed", err, streamErrorPaths)
-		return nil, diags
-	}
+// updateSettings applies the planned settings, unless the stream has changed since the plan. It returns nil if the stream already has them.
+func (m *streamModel) updateSettings(ctx context.Context, c *operation, current *v1.Stream) (*v1.Stream, error) {
 	settings := settingsWithoutHome(current)
-	if !appendOK(&diags, plan.applyTo(ctx, settings)) || proto.Equal(settings, settingsWithoutHome(current)) {
-		return nil, diags
+	encoded, diags := c.private.GetKey(ctx, versionKey)
+	if !appendOK(c.diags, diags) || !appendOK(c.diags, m.applyTo(ctx, settings)) {
+		return nil, errReported
 	}
-	if err := r.checkPlacementSupported(ctx, settings); err != nil {
-		report(&diags, "The stream "+plan.title()+" was not changed", err, nil)
-		return nil, diags
+	if proto.Equal(settings, settingsWithoutHome(current)) {
+		return nil, nil
 	}
-	response, err := r.streams.UpdateStream(ctx, &v1.UpdateStreamRequest{
-		Stream: plan.ref(), Settings: settings, ExpectedVersion: expectedVersion, HasRegionRetention: true, HasMinRegions: true,
+	if err := c.checkPlacementSupported(ctx, settings); err != nil {
+		return nil, err
+	}
+	expectedVersion, _ := strconv.ParseUint(string(encoded), 10, 64)
+	response, err := c.streams.UpdateStream(ctx, &v1.UpdateStreamRequest{
+		Stream: m.ref(), Settings: settings, ExpectedVersion: expectedVersion, HasRegionRetention: true, HasMinRegions: true,
 	})
 	if hasReason(err, "VERSION_CONFLICT") {
 		// The conflict may come from a retry of this call, after its first response was lost.
@@ -462,67 +401,36 @@ func (r *streamResource) updateStream(ctx context.Context, plan *streamModel, ex
 			// Responses omit a false value.
 			settings.DeletionProtection = nil
 		}
-		reread, readErr := r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
+		reread, readErr := c.fetchStream(ctx, m.Tenant.ValueString(), m.Name.ValueString())
 		if readErr == nil && reread != nil && proto.Equal(settings, settingsWithoutHome(reread)) {
-			return reread, diags
+			return reread, nil
 		}
 		err = fmt.Errorf("the stream was modified after the plan was created, and this apply would overwrite that change. Plan again and review the difference")
 	}
-	if err != nil {
-		report(&diags, "The stream "+plan.title()+" was not changed", err, streamErrorPaths)
-	} else if response.GetStream().GetSettings().GetMinRegions() != settings.GetMinRegions() {
-		diags.Append(plan.minRegionsUnsupported())
+	if err == nil && response.GetStream().GetSettings().GetMinRegions() != settings.GetMinRegions() {
+		c.diags.Append(m.minRegionsUnsupported())
+		return nil, errReported
 	}
-	return response.GetStream(), diags
+	return response.GetStream(), err
 }
 
-func (r *streamResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
-	var state streamModel
-	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) {
-		return
+func (m *streamModel) remove(ctx context.Context, c *operation) error {
+	if m.rejectIfProtected(c.diags); c.diags.HasError() {
+		return errReported
 	}
-	if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
-		return
-	}
-	if state.rejectIfProtected(&resp.Diagnostics); resp.Diagnostics.HasError() {
-		return
-	}
-	id, _ := strconv.ParseUint(state.ID.ValueString(), 10, 64)
-	response, err := r.deleteStream(ctx, state.ref(), id)
+	id, _ := strconv.ParseUint(m.ID.ValueString(), 10, 64)
+	response, err := c.deleteStream(ctx, m.ref(), id)
 	switch {
 	case hasReason(err, "STREAM_NOT_FOUND"), hasReason(err, "TENANT_NOT_FOUND"):
 	case hasReason(err, "STREAM_RECREATED"):
-		resp.Diagnostics.AddWarning("The stream "+state.title()+" was recreated outside Terraform",
+		c.diags.AddWarning("The stream "+m.key()+" was recreated outside Terraform",
 			"The stream in the state no longer exists. Terraform did not delete the new stream.")
 	case err != nil:
-		report(&resp.Diagnostics, "The stream "+state.title()+" was not deleted", err, streamErrorPaths)
-		return
+		return err
 	}
-	warnOfUnconfirmed(&resp.Diagnostics, state.title(), response.GetUnheard())
-	r.streamsOf(state.Tenant.ValueString()).remove(state.Name.ValueString())
-}
-
-func (r *streamResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
-	var desired streamIdentity
-	if req.ID != "" {
-		desired.Name = types.StringValue(req.ID)
-		if tenant, name, found := strings.Cut(req.ID, "/"); found {
-			desired.Tenant, desired.Name = types.StringValue(tenant), types.StringValue(name)
-		}
-	} else if !appendOK(&resp.Diagnostics, req.Identity.Get(ctx, &desired)) {
-		return
-	}
-	if desired.Tenant.IsNull() {
-		tenant, err := r.tenant(ctx)
-		if err != nil {
-			report(&resp.Diagnostics, "Include the tenant in the import ID: TENANT/"+desired.Name.ValueString(), err, nil)
-			return
-		}
-		desired.Tenant = types.StringValue(tenant)
-	}
-	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("tenant"), desired.Tenant)...)
-	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("name"), desired.Name)...)
-	resp.Diagnostics.Append(resp.Identity.Set(ctx, desired)...)
+	warnOfUnconfirmed(c.diags, m.key(), response.GetUnheard())
+	c.streamsOf(m.Tenant.ValueString()).remove(m.Name.ValueString())
+	return nil
 }
 
 // encodeVersion encodes the stream's version as JSON, which private state requires.

@@ -55,17 +55,16 @@ func regionRetention() schema.MapNestedAttribute {
 }
 
 // setOverridesFrom copies region_retention from the cluster if the attribute is configured or being imported.
-func (m *streamModel) setOverridesFrom(ctx context.Context, settings *v1.StreamSettings, imported bool) (diags diag.Diagnostics) {
-	overrides := map[string]regionRetentionModel{}
+func (m *streamModel) setOverridesFrom(settings *v1.StreamSettings, imported bool) {
+	overrides := map[string]attr.Value{}
 	for region, retention := range settings.GetRegionRetention() {
 		var model regionRetentionModel
 		readMessage(&model, retention)
-		overrides[region] = model
+		overrides[region] = types.ObjectValueMust(regionRetentionType.AttrTypes, map[string]attr.Value{"retention_ms": model.RetentionMs, "retention_bytes": model.RetentionBytes})
 	}
 	if imported && len(overrides) > 0 || !m.RegionRetention.IsNull() {
-		m.RegionRetention, diags = types.MapValueFrom(ctx, regionRetentionType, overrides)
+		m.RegionRetention = types.MapValueMust(regionRetentionType, overrides)
 	}
-	return diags
 }
 
 func (m *streamModel) applyOverridesTo(ctx context.Context, settings *v1.StreamSettings) diag.Diagnostics {

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
@@ -110,7 +109,7 @@ func groupAttributes(kind string, attributes map[string]schema.Attribute) map[st
 	attributes["name"] = schema.StringAttribute{Required: true, PlanModifiers: []planmodifier.String{replace}, Validators: []validator.String{nameValidator{kind}},
 		MarkdownDescription: "Name, unique among the stream's groups and queues. Changing it replaces the " + kind + "."}
 	attributes["scope"] = schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString("region"),
-		Validators: []validator.String{stringvalidator.OneOf("region", "global")},
+		Validators: enumValidators(v1.GroupScope(0)),
 		MarkdownDescription: "With `region` (the default), each region consumes the stream independently. With `global`, all regions share the work. " +
 			"Changing to `global` keeps the committed positions; changing back replaces the " + kind + ". " +
 			"While the tenant's `survive` covers the stream, both values mean `global`."}

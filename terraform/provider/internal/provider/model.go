@@ -6,8 +6,11 @@ import (
 	_ "embed"
 	"math"
 	"reflect"
+	"slices"
+	"strconv"
 	"strings"
 
+	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/attr"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
@@ -23,8 +26,8 @@ var resourceModel string
 
 // modelRow maps a field of a message to an attribute of some resources. model.txt explains the notation.
 type modelRow struct {
-	message, field, attribute, defaultValue string
-	resources                               []string
+	message, field, attribute, defaultValue, bounds string
+	resources                                       []string
 }
 
 var modelRows = func() (rows []modelRow) {
@@ -35,6 +38,7 @@ var modelRows = func() (rows []modelRow) {
 			row.message, row.resources = strings.Trim(words[0], "[]"), words[1:]
 		} else if len(words) == 4 {
 			row.field = words[0]
+			_, row.bounds, _ = strings.Cut(words[1], ":")
 			row.attribute, row.defaultValue, _ = strings.Cut(strings.TrimSuffix(words[3], "!"), "=")
 			rows = append(rows, row)
 		}
@@ -166,4 +170,22 @@ func enumValidators(zero protoreflect.Enum, names ...string) []validator.String 
 		names = append(names, strings.ToLower(strings.TrimPrefix(string(enum.Values().Get(i).Name()), enumPrefix(enum))))
 	}
 	return []validator.String{stringvalidator.OneOf(names...)}
+}
+
+// modelUnits has the units of the model's bounds, in milliseconds or bytes.
+var modelUnits = map[string]int64{"": 1, "ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "B": 1, "MiB": 1 << 20}
+
+// rangeValidator accepts the range that the model gives an attribute. The model must have one.
+func rangeValidator(attribute string) validator.Int64 {
+	parse := func(text string) int64 {
+		unit := strings.TrimLeft(text, "0123456789")
+		number, _ := strconv.ParseInt(strings.TrimSuffix(text, unit), 10, 64)
+		return number * modelUnits[unit]
+	}
+	row := modelRows[slices.IndexFunc(modelRows, func(row modelRow) bool { return row.attribute == attribute && row.bounds != "" })]
+	minimum, maximum, _ := strings.Cut(row.bounds, "..")
+	if maximum == "" {
+		return int64validator.AtLeast(parse(minimum))
+	}
+	return int64validator.Between(parse(minimum), parse(maximum))
 }

@@ -7,7 +7,6 @@ import (
 	"context"
 	"errors"
 
-	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/boolplanmodifier"
@@ -19,11 +18,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
-)
-
-const (
-	maxDelayMs = 15 * 60 * 1000
-	maxLeaseMs = 12 * 60 * 60 * 1000
 )
 
 type queueResource struct {
@@ -44,9 +38,9 @@ type queueModel struct {
 func (*queueModel) kind() rowKind { return groupKind("queue") }
 
 func (*queueModel) schema() schema.Schema {
-	number := func(description string, minimum, maximum int64) schema.Int64Attribute {
+	number := func(name, description string) schema.Int64Attribute {
 		return schema.Int64Attribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
-			Validators: []validator.Int64{int64validator.Between(minimum, maximum)}, MarkdownDescription: description}
+			Validators: []validator.Int64{rangeValidator(name)}, MarkdownDescription: description}
 	}
 	useState := []planmodifier.String{stringplanmodifier.UseStateForUnknown()}
 	return schema.Schema{
@@ -57,16 +51,16 @@ func (*queueModel) schema() schema.Schema {
 			"start": schema.StringAttribute{Optional: true, Validators: []validator.String{startValidator},
 				MarkdownDescription: "Position at which a new queue starts reading: `start` (the default), `end`, a time such as `2024-03-04T12:00:00Z`, or a " +
 					"cursor. It has no effect on an existing queue; use `meridian queue reset` for that."},
-			"lease_ms": number("Lease duration in milliseconds: how long a worker holds an event unless it settles the event or extends the lease. "+
-				"From 1 s to 12 h; defaults to 30 s.", 1000, maxLeaseMs),
-			"max_tries": number("Maximum number of delivery attempts before an event moves to the dead-letter queue. From 1 to 1,000; defaults to 5.", 1, 1000),
+			"lease_ms": number("lease_ms", "Lease duration in milliseconds: how long a worker holds an event unless it settles the event or extends the lease. "+
+				"From 1 s to 12 h; defaults to 30 s."),
+			"max_tries": number("max_tries", "Maximum number of delivery attempts before an event moves to the dead-letter queue. From 1 to 1,000; defaults to 5."),
 			"dead_letters": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: useState, Validators: []validator.String{nameValidator{"stream"}},
 				MarkdownDescription: "Name of the dead-letter stream, which is created if it does not exist. Defaults to `STREAM.NAME.dead`. " +
 					"To use another stream, you need permission to publish to it."},
 			"ordered_by_key": schema.BoolAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.Bool{boolplanmodifier.UseStateForUnknown()},
 				MarkdownDescription: "Whether events with the same key are delivered one at a time, in order."},
-			"retry_after_ms": number("Delay before the first retry of an event, in milliseconds. The delay doubles with each retry, up to 15 min. Defaults to 1 s.", 1, maxDelayMs),
-			"delay_ms":       number("Delay between storing an event and delivering it, in milliseconds. At most 15 min.", 0, maxDelayMs),
+			"retry_after_ms": number("retry_after_ms", "Delay before the first retry of an event, in milliseconds. The delay doubles with each retry, up to 15 min. Defaults to 1 s."),
+			"delay_ms":       number("delay_ms", "Delay between storing an event and delivering it, in milliseconds. At most 15 min."),
 			"managed_settings": schema.SetAttribute{Computed: true, ElementType: types.StringType,
 				MarkdownDescription: "Settings that Terraform resets when you remove them from the configuration. " +
 					"These are the settings that you configured, or imported with a non-default value."},

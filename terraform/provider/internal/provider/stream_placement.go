@@ -10,7 +10,6 @@ import (
 	"strings"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
-	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
@@ -46,7 +45,7 @@ func streamRegions() schema.SetAttribute {
 }
 
 func streamPriority() schema.StringAttribute {
-	return schema.StringAttribute{Optional: true, Validators: []validator.String{stringvalidator.OneOf("low", defaultPriority, "high")},
+	return schema.StringAttribute{Optional: true, Validators: enumValidators(v1.StreamPriority(0)),
 		MarkdownDescription: "The stream's share of a saturated link between regions: `low`, `normal` (the default) or `high`. " +
 			"You can change it under the same condition as `regions`."}
 }

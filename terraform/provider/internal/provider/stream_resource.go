@@ -10,7 +10,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
 	"github.com/hashicorp/terraform-plugin-framework/attr"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
 	"github.com/hashicorp/terraform-plugin-framework/path"
@@ -29,7 +28,6 @@ import (
 const (
 	// defaultPartitions matches the default of `meridian stream create`.
 	defaultPartitions = 4
-	maxPartitions     = 1024
 	// versionKey is the private state key for the stream version that was last read. An update never overwrites a newer version.
 	versionKey = "version"
 
@@ -95,7 +93,7 @@ func (*streamModel) schema() schema.Schema {
 				MarkdownDescription: "Tenant that the stream belongs to. Defaults to the provider's tenant. Changing it replaces the stream."},
 			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"stream"}},
 				MarkdownDescription: "Name of the stream, unique within its tenant. Changing it replaces the stream."},
-			"partitions": schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Between(1, maxPartitions)},
+			"partitions": schema.Int64Attribute{Optional: true, Validators: []validator.Int64{rangeValidator("partitions")},
 				MarkdownDescription: "Number of partitions, from 1 to 1,024. Defaults to 4 for a new stream. " +
 					"You can only increase the number, which moves some keys to other partitions."},
 			"labels": schema.MapAttribute{Optional: true, ElementType: types.StringType,

@@ -16,12 +16,8 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-const (
-	// unlimited is the configuration's value for no retention limit, as in Kafka. The API uses 2^64-1 or an unset field.
-	unlimited = -1
-	// minRetentionMs is the shortest retention that the cluster accepts.
-	minRetentionMs = 60_000
-)
+// unlimited is the configuration's value for no retention limit, as in Kafka. The API uses 2^64-1 or an unset field.
+const unlimited = -1
 
 type regionRetentionModel struct {
 	RetentionMs    types.Int64 `tfsdk:"retention_ms"`
@@ -31,12 +27,12 @@ type regionRetentionModel struct {
 var regionRetentionType = types.ObjectType{AttrTypes: map[string]attr.Type{"retention_ms": types.Int64Type, "retention_bytes": types.Int64Type}}
 
 func retentionTime(description string) schema.Int64Attribute {
-	return schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Any(int64validator.OneOf(unlimited), int64validator.AtLeast(minRetentionMs))},
+	return schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Any(int64validator.OneOf(unlimited), rangeValidator("retention_ms"))},
 		MarkdownDescription: description + ", in milliseconds since the cluster received them. At least 60000, or `-1` for unlimited. For 7 days, use `7 * 24 * 3600 * 1000`."}
 }
 
 func retentionSize(description string) schema.Int64Attribute {
-	return schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Any(int64validator.OneOf(unlimited), int64validator.AtLeast(1))},
+	return schema.Int64Attribute{Optional: true, Validators: []validator.Int64{int64validator.Any(int64validator.OneOf(unlimited), rangeValidator("retention_bytes"))},
 		MarkdownDescription: description + ", or `-1` for unlimited."}
 }
 

@@ -11,7 +11,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
 	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
 	"github.com/hashicorp/terraform-plugin-framework/attr"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
@@ -35,7 +34,7 @@ var cleanupPolicies = []string{"delete", "compact", "compact,delete"}
 // Both attributes are computed only so that a plan can keep an imported value. See planTopicSettings.
 
 func maxMessageBytes() schema.Int64Attribute {
-	return schema.Int64Attribute{Optional: true, Computed: true, Validators: []validator.Int64{int64validator.Between(1, messageBytesLimit)},
+	return schema.Int64Attribute{Optional: true, Computed: true, Validators: []validator.Int64{rangeValidator("max_message_bytes")},
 		MarkdownDescription: "Maximum size of an event, in bytes. Defaults to 1 MiB; at most 8 MiB. For Kafka producers, this also limits the batch size. " +
 			"A value below 1 MiB applies only to Kafka producers. Stored as the label `" + messageBytesLabel + "`."}
 }

@@ -48,3 +48,18 @@ func TestGrantResourcePattern(t *testing.T) {
 		}
 	}
 }
+
+func TestRangesComeFromTheModel(t *testing.T) {
+	for attribute, expected := range map[string]string{"lease_ms": "1000 and 43200000", "max_message_bytes": "1 and 8388608", "retention_ms": "at least 60000"} {
+		if actual := rangeValidator(attribute).Description(t.Context()); !strings.HasSuffix(actual, expected) {
+			t.Errorf("%s: %s", attribute, actual)
+		}
+	}
+	for _, row := range modelRows {
+		for bound := range strings.SplitSeq(row.bounds, "..") {
+			if modelUnits[strings.TrimLeft(bound, "0123456789")] == 0 {
+				t.Errorf("add the unit of %s to modelUnits", bound)
+			}
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
@@ -70,5 +71,9 @@ resource "meridian_api_key" "it" {
 	if contract.GetContract().GetOwner() != "shop" {
 		t.Errorf("the new stream has the contract %v: %v", contract, err)
 	}
-	expect(terraform("", ordered, true, "plan", "-replace=meridian_stream.it"), "RESIDENCY LIFTED", "DATA LEAVES REGION")
+	lifted := terraform("", ordered, true, "plan", "-replace=meridian_stream.it")
+	expect(lifted, "DATA LEAVES REGION", "To keep the restriction")
+	if strings.Contains(lifted, "RESIDENCY LIFTED") {
+		t.Errorf("the plan warns twice: %s", lifted)
+	}
 }

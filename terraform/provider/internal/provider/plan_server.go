@@ -5,6 +5,8 @@ package provider
 import (
 	"context"
 	"errors"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -109,7 +111,7 @@ func (s *planServer) PlanResourceChange(ctx context.Context, req *tfprotov6.Plan
 	}
 	c.planned.add(deleted, written, result.plannedChange)
 	if !c.planned.isApplying.Load() {
-		resp.Diagnostics = append(resp.Diagnostics, result.diagnostics...)
+		resp.Diagnostics = mergeDiagnostics(resp.Diagnostics, result.diagnostics)
 	}
 	return resp, err
 }
@@ -121,4 +123,16 @@ func firstError(diagnostics []*tfprotov6.Diagnostic) *tfprotov6.Diagnostic {
 		}
 	}
 	return nil
+}
+
+// mergeDiagnostics appends the diagnostics of a dry run to the provider's own. If both warn about residency, the cluster's warning
+// replaces the provider's, and takes over its advice.
+func mergeDiagnostics(own, checked []*tfprotov6.Diagnostic) []*tfprotov6.Diagnostic {
+	lifted := slices.IndexFunc(own, func(d *tfprotov6.Diagnostic) bool { return strings.HasPrefix(d.Summary, "RESIDENCY LIFTED") })
+	leaves := slices.IndexFunc(checked, func(d *tfprotov6.Diagnostic) bool { return strings.HasPrefix(d.Summary, "DATA LEAVES REGION") })
+	if lifted >= 0 && leaves >= 0 {
+		checked[leaves].Detail = own[lifted].Detail
+		own = slices.Delete(own, lifted, lifted+1)
+	}
+	return append(own, checked...)
 }

@@ -40,6 +40,8 @@ type clusterClient struct {
 	planned plannedChanges
 	// deletedContracts maps TENANT/NAME to a deletedContract, for each stream that this run has deleted.
 	deletedContracts sync.Map
+	// newSchemaLevels has the key of each meridian_schema_config that would apply to a subject that this run creates.
+	newSchemaLevels *sync.Map
 
 	tenants  *listCache[*v1.Tenant]
 	accounts *listCache[*v1.ServiceAccount]
@@ -65,7 +67,7 @@ type clusterClient struct {
 func newClusterClient(conn grpc.ClientConnInterface, timeout time.Duration, tenant func(context.Context) (string, error)) *clusterClient {
 	conn = timeoutConn{conn, timeout}
 	c := &clusterClient{
-		conn: conn, planned: plannedChanges{byName: map[string][]int{}},
+		conn: conn, planned: plannedChanges{byName: map[string][]int{}}, newSchemaLevels: &sync.Map{},
 		streams: v1.NewStreamServiceClient(conn), access: v1.NewAccessServiceClient(conn), cluster: v1.NewClusterServiceClient(conn),
 		groups: v1.NewGroupServiceClient(conn), queues: v1.NewQueueServiceClient(conn), events: v1.NewEventServiceClient(conn),
 		billing: v1.NewBillingServiceClient(conn), regions: v1.NewTopologyServiceClient(conn), links: v1.NewLinkServiceClient(conn),

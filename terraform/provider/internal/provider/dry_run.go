@@ -55,7 +55,7 @@ type refusedCall struct {
 func newDryRun(live *clusterClient, prerequisites plannedChange) *dryRun {
 	d := &dryRun{plannedChange: prerequisites, live: live}
 	d.client = newClusterClient(d, live.timeout, live.tenant)
-	d.client.dryRun = d
+	d.client.dryRun, d.client.newSchemaLevels = d, live.newSchemaLevels
 	d.client.tenants.overlay(live.tenants)
 	d.client.accounts.overlay(live.accounts)
 	d.client.grants.overlay(live.grants)

@@ -49,7 +49,7 @@ func (*schemaConfigModel) schema() schema.Schema {
 			"normalize": schema.BoolAttribute{Optional: true, MarkdownDescription: "Whether schemas are normalized before they are registered or looked up."},
 			"mode": schema.StringAttribute{Optional: true, Validators: enumValidators(v1.SchemaMode(0)),
 				MarkdownDescription: "Changes that the registry accepts: `read_write` (the registry's default), `read_only`, `read_only_override` (also for " +
-					"subjects with their own mode) or `import` (only while this level has no schemas)."},
+					"subjects with their own mode) or `import` (only while this level has no schemas, or in the apply that creates one of its subjects)."},
 		},
 	}
 }
@@ -84,6 +84,8 @@ func (m *schemaConfigModel) put(ctx context.Context, c *operation, before *schem
 	}
 	request := m.clearRequest()
 	request.Settings = writeMessage(m, &v1.SchemaSettings{})
+	// A configuration with both schemas and import mode, such as an export, must register the schemas first.
+	_, request.Force = c.newSchemaLevels.Load(m.key())
 	// An unchanged mode is not sent, because import mode cannot be set again once there are schemas.
 	if request.ClearMode = request.Settings.GetMode() != current.GetMode(); !request.ClearMode {
 		request.Settings.Mode = v1.SchemaMode_SCHEMA_MODE_UNSPECIFIED

@@ -3,8 +3,10 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"math"
+	"regexp"
 	"slices"
 
 	"github.com/hashicorp/terraform-plugin-framework-validators/int64validator"
@@ -22,6 +24,7 @@ import (
 
 var (
 	referenceType     = types.ObjectType{AttrTypes: map[string]attr.Type{"name": types.StringType, "subject": types.StringType, "version": types.Int64Type}}
+	contextPrefix     = regexp.MustCompile(`^:\.[^:]*:`)
 	versionValidators = []validator.Int64{int64validator.Between(1, math.MaxInt32)}
 )
 
@@ -176,6 +179,11 @@ func (m *schemaModel) put(ctx context.Context, c *operation, before *schemaModel
 		}
 		if m.LatestVersion = before.LatestVersion; isRegistered {
 			return nil
+		}
+	} else {
+		subject := m.Subject.ValueString()
+		for _, level := range []string{"", cmp.Or(contextPrefix.FindString(subject), ":.:"), subject} {
+			c.newSchemaLevels.Store(m.Tenant.ValueString()+"/"+level, true)
 		}
 	}
 	if before == nil && len(m.EarlierVersions.Elements()) > 0 {

@@ -189,3 +189,18 @@ resource "meridian_schema_config" "it" {
 		{PreConfig: setOutside("another team", none), Config: config, Check: clusterHas("shop", full)},
 	}})
 }
+
+func TestImportModeFollowsNewSchemas(t *testing.T) {
+	t.Parallel()
+	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{{Config: sharedCluster(t).provider() + `
+resource "meridian_schema" "it" {
+  subject = "importing-value"
+  format  = "json"
+  text    = jsonencode({ title = "importing" })
+}
+resource "meridian_schema_config" "it" {
+  subject = meridian_schema.it.subject
+  mode    = "import"
+}
+`}}})
+}

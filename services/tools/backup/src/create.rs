@@ -23,7 +23,7 @@ use crate::extents::LaneRanges;
 use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneGap;
-use crate::previous::PreviousBackup;
+use crate::previous::carry_forward_stream;
 use crate::saved_order::save_order;
 use crate::staleness::{StaleItem, record_readers};
 use crate::stream_copier::StreamCopier;
@@ -108,8 +108,10 @@ pub async fn create_backup(
     let begun_at_ms = SystemClock.now().0;
     let topology = client.admin().topology().await?;
     let archive = Archive::open_or_create(location, &topology.cluster_uuid).await?;
-    let mut previous_backup = PreviousBackup::new(archive.find_backup(None).await?);
-    let backup_number = previous_backup.number + 1;
+    let mut previous = archive.find_backup(None).await?.unwrap_or_default();
+    let mut previous_streams: BTreeMap<StreamId, StreamEntry> =
+        previous.streams.into_iter().map(|entry| (entry.id, entry)).collect();
+    let backup_number = previous.backup_number + 1;
     let stored_packs = archive.list_packs().await?;
 
     let regions: BTreeMap<RegionId, String> = topology
@@ -118,20 +120,16 @@ pub async fn create_backup(
         .chain(&topology.removed_regions)
         .filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name.clone())))
         .collect();
+    let previous_access_source = previous.access_control_source_backup.unwrap_or(previous.backup_number);
     let (access, access_control_source_backup) = match read_access_control(client).await? {
         Some(access) => (Some(access), None),
-        None => previous_backup.access_control_and_source_backup.take().unzip(),
+        None => previous.access_control.map(|access| (access, previous_access_source)).unzip(),
     };
-    let billing_terms = Box::pin(BillingConfig::read(
-        client,
-        idle_timeout,
-        previous_backup.number,
-        previous_backup.billing_config.take(),
-    ))
-    .await?;
-    let (mut tenants, mut tenant_regions) =
-        (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
-    let mut tenant_settings = std::mem::take(&mut previous_backup.tenant_settings);
+    let billing_terms =
+        Box::pin(BillingConfig::read(client, idle_timeout, previous.backup_number, previous.billing_config))
+            .await?;
+    let (mut tenants, mut tenant_regions) = (BTreeSet::new(), previous.tenant_regions);
+    let mut tenant_settings = previous.tenant_settings;
     let user_tenants = list_user_tenants(client).await?;
     // The streams are listed afterwards, so that the list has every stream of the cuts.
     let mut cuts = Box::pin(take_cuts(client, &user_tenants, &topology, idle_timeout)).await?;
@@ -144,7 +142,7 @@ pub async fn create_backup(
     let mut listed_streams = Vec::new();
     // Start from the previous backup's share group settings, so that a tenant that these credentials cannot see keeps
     // its settings.
-    let mut share_groups = std::mem::take(&mut previous_backup.share_groups);
+    let mut share_groups = previous.share_groups;
     for tenant in &tenants {
         let client = tenant_client(client, tenant, idle_timeout)?;
         let streams = client.admin().list_streams().await?;
@@ -165,7 +163,8 @@ pub async fn create_backup(
         ),
         None => {}
     }
-    let listed_stream_ids = listed_streams.iter().map(|(_, _, row)| StreamId(row.id)).collect();
+    let listed_stream_ids: BTreeSet<StreamId> =
+        listed_streams.iter().map(|(_, _, row)| StreamId(row.id)).collect();
     let mut unread_entries: Vec<StreamEntry> = Vec::new();
     for (_, tenant, row) in
         listed_streams.extract_if(.., |(_, _, row)| !is_stored_in(&row.regions, &topology.region))
@@ -174,7 +173,7 @@ pub async fn create_backup(
             "Back it up to another location, with --region"
         } else {
             // The previous backup has the last copy, which pruning would delete.
-            let entry = previous_backup.streams.remove(&StreamId(row.id));
+            let entry = previous_streams.remove(&StreamId(row.id));
             let entry = entry.filter(|entry| archive.find_missing_pack(entry, &stored_packs).is_none());
             unread_entries.extend(entry.map(|entry| entry.mark_carried_over_from(backup_number - 1)));
             "Its regions were removed, so only the events of earlier backups are kept"
@@ -185,13 +184,10 @@ pub async fn create_backup(
             active_regions(&row.regions).join(", ")
         ));
     }
-    let (inaccessible_entries, mut deleted_streams) = classify_unlisted_streams(
-        previous_backup.number,
-        previous_backup.take_unlisted_streams(&listed_stream_ids),
-        client,
-        idle_timeout,
-    )
-    .await?;
+    let unlisted_entries: Vec<StreamEntry> =
+        previous_streams.extract_if(.., |id, _| !listed_stream_ids.contains(id)).map(|row| row.1).collect();
+    let (inaccessible_entries, mut deleted_streams) =
+        classify_unlisted_streams(previous.backup_number, unlisted_entries, client, idle_timeout).await?;
     for entry in &inaccessible_entries {
         if let Some(missing_pack_message) = archive.find_missing_pack(entry, &stored_packs) {
             let (tenant, name) = (&entry.tenant, &entry.name);
@@ -210,7 +206,7 @@ pub async fn create_backup(
     tenants.extend(billing_terms.iter().flat_map(BillingConfig::tenants).cloned());
     if access_control_source_backup.is_some() {
         // Keep the previous backup's tenants, because the grants copied from that backup refer to those tenants.
-        tenants.extend(std::mem::take(&mut previous_backup.tenants));
+        tenants.extend(previous.tenants);
     }
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
@@ -234,7 +230,7 @@ pub async fn create_backup(
     let mut stream_ends = std::pin::pin!(stream::iter(stream_ends).buffered(MAX_CONCURRENT_STREAM_QUERIES));
     while let Some((client, tenant, row, name, stream_end)) = stream_ends.next().await {
         let id = StreamId(row.id);
-        let previous_entry = previous_backup.streams.remove(&id);
+        let previous_entry = previous_streams.remove(&id);
         if row.restoring {
             omission_messages
                 .push(format!("{tenant}/{name}: the stream is being restored; finish the restore first"));
@@ -430,20 +426,15 @@ pub async fn create_backup(
     for tenant in &tenants {
         tenant_admins.push((tenant.clone(), tenant_client(client, tenant, idle_timeout)?.admin()));
     }
-    let schemas = Box::pin(schemas::back_up_schemas(
-        tenant_admins,
-        &mut streams,
-        previous_backup.schemas,
-        is_full_backup,
-    ))
-    .await?;
+    let schemas =
+        Box::pin(schemas::back_up_schemas(tenant_admins, &mut streams, previous.schemas, is_full_backup))
+            .await?;
 
     // Releases before 0.4.0 prune the packs of the audit log. It has no retention, so it is then copied again.
-    let [mut audit, mut restored_audit] =
-        [previous_backup.audit, previous_backup.restored_audit].map(|log| {
-            log.filter(|entry| archive.find_missing_pack(entry, &stored_packs).is_none())
-                .map(|entry| entry.mark_carried_over_from(backup_number - 1))
-        });
+    let [mut audit, mut restored_audit] = [previous.audit, previous.restored_audit].map(|log| {
+        log.filter(|entry| archive.find_missing_pack(entry, &stored_packs).is_none())
+            .map(|entry| entry.mark_carried_over_from(backup_number - 1))
+    });
     let mut is_audit_current = audit.is_some().then_some(false);
     for (name, log) in [(AUDIT_STREAM, &mut audit), (RESTORED_AUDIT_STREAM, &mut restored_audit)] {
         let Some((row, true)) = Box::pin(find_system_stream(&system_client, name)).await? else { continue };
@@ -468,6 +459,7 @@ pub async fn create_backup(
         }
     }
     let replication_factors = Box::pin(read_replication_factors(&client.admin(), &topology)).await;
+    let previous_links = previous.cluster_settings.links;
     let links = Box::pin(read_links(&client.admin())).await?;
     if links.is_none() {
         omission_messages
@@ -478,11 +470,11 @@ pub async fn create_backup(
         ("grants", access.is_some().then_some(access_control_source_backup.is_none())),
         ("billing", billing_terms.as_ref().and_then(BillingConfig::is_current)),
         ("usage", usage.map(|entry| entry.carried_over_from_backup.is_none())),
-        ("links", (links.is_some() || !previous_backup.links.is_empty()).then_some(links.is_some())),
+        ("links", (links.is_some() || !previous_links.is_empty()).then_some(links.is_some())),
         ("audit", is_audit_current),
     ];
     let principal = Box::pin(client.admin().who_am_i()).await?.principal;
-    summary.stale_items = record_readers(&mut previous_backup.readers, &principal, &items);
+    summary.stale_items = record_readers(&mut previous.readers, &principal, &items);
     let manifest = Manifest {
         backup_number,
         cluster_id: topology.cluster_uuid.clone(),
@@ -504,10 +496,10 @@ pub async fn create_backup(
         restored_audit,
         replication_factors,
         cluster_settings: ClusterSettings {
-            links: links.unwrap_or(previous_backup.links),
+            links: links.unwrap_or(previous_links),
             grown_shard_count: topology.grown_shard_count,
         },
-        readers: previous_backup.readers,
+        readers: previous.readers,
     };
     archive.commit_backup(&manifest).await?;
     summary.stream_count = manifest.streams.len();
@@ -603,7 +595,7 @@ async fn classify_unlisted_streams(
         let stream_lookup_result = client.admin().get_stream(&entry.name).await.map_err(BackupError::from);
         let event_count = entry.to_stream_event_count();
         Ok::<_, BackupError>((
-            PreviousBackup::carry_forward_stream(previous_backup_number, entry, stream_lookup_result)?,
+            carry_forward_stream(previous_backup_number, entry, stream_lookup_result)?,
             event_count,
         ))
     });

@@ -282,13 +282,13 @@ async fn inaccessible_stream_survives_pruning() {
         .await
         .unwrap();
     for number in [2, 3] {
-        let mut previous = PreviousBackup::new(archive.find_backup(None).await.unwrap());
+        let previous = archive.find_backup(None).await.unwrap().unwrap();
         let mut streams = vec![first_backup_entries[0].clone()];
-        for entry in previous.take_unlisted_streams(&[STREAM].into()) {
+        for entry in previous.streams.into_iter().filter(|entry| entry.id != STREAM) {
             let reason =
                 if entry.id == deleted_stream_id { Reason::StreamNotFound } else { Reason::PermissionDenied };
             let result = Err(SdkError::Refused(ApiError::new(reason, "no")).into());
-            streams.extend(PreviousBackup::carry_forward_stream(previous.number, entry, result).unwrap());
+            streams.extend(carry_forward_stream(previous.backup_number, entry, result).unwrap());
         }
         archive
             .commit_backup(&test_manifest(number, number * 1000, &streams.iter().collect::<Vec<_>>()))

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use meridian_resources::empty_if_unsupported;
+use meridian_resources::{JsonMessage, empty_if_unsupported};
 use meridian_sdk::residency::{active_regions, is_stored_in};
 use meridian_sdk::{Client, ClientOptions, Reason, SdkError, v1};
 use meridian_types::feature_level::FeatureLevel;
@@ -20,7 +20,7 @@ use crate::consistency::inconsistency_messages;
 use crate::divergence::has_diverged;
 use crate::expiry::has_lost_events;
 use crate::extents::LaneRanges;
-use crate::manifest::{AccessControl, Base64Protobuf, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
+use crate::manifest::{AccessControl, Base64Protobuf, Manifest, StreamEntry, USAGE_STREAM};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneGap;
 use crate::previous::carry_forward_stream;
@@ -621,18 +621,13 @@ async fn read_access_control(client: &Client) -> Result<Option<AccessControl>, B
     };
     let grants = admin.list_grants().await?.into_iter();
     let home_tenants = empty_if_unsupported(admin.list_home_tenants().await)?;
-    let to_home_entry = |v1::HomeTenant { principal, tenant, automatic }| {
-        (principal, crate::manifest::HomeTenantEntry { tenant, is_automatic: automatic })
-    };
     Ok(Some(AccessControl {
-        home_tenants: home_tenants.into_iter().map(to_home_entry).collect(),
+        home_tenants: home_tenants.into_iter().map(|row| (row.principal.clone(), JsonMessage(row))).collect(),
         service_account_descriptions: accounts
             .into_iter()
             .map(|v1::ServiceAccount { name, description, created_at_ms: _ }| (name, description))
             .collect(),
-        grants: grants
-            .map(|v1::Grant { principal, role, resource }| GrantEntry { principal, role, resource })
-            .collect(),
+        grants: grants.map(JsonMessage).collect(),
     }))
 }
 

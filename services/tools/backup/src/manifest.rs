@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use meridian_batch::BatchView;
+use meridian_resources::JsonMessage;
 use meridian_sdk::v1;
 use meridian_types::{Offset, Partition, RegionId, StreamId, TenantName};
 use meridian_wire::{Message, parse_origin};
@@ -176,15 +177,15 @@ impl Manifest {
 }
 
 /// Service accounts, grants and home tenants. API keys cannot be read, so they are not included.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct AccessControl {
     /// The description of each service account, by name.
     #[serde(rename = "service_accounts")]
     pub service_account_descriptions: BTreeMap<String, String>,
-    pub grants: Vec<GrantEntry>,
-    /// The home tenant of each principal.
+    pub grants: Vec<JsonMessage<v1::Grant>>,
+    /// The home tenant of each principal. Releases before 0.4.0 write the principal only in the key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub home_tenants: BTreeMap<String, HomeTenantEntry>,
+    pub home_tenants: BTreeMap<String, JsonMessage<v1::HomeTenant>>,
 }
 
 impl AccessControl {
@@ -194,39 +195,26 @@ impl AccessControl {
     /// are kept: principals whose home tenant is `tenant`, and those with neither a home tenant nor grants of their
     /// own.
     pub fn retain_tenant(&mut self, tenant: &str) {
-        let is_in_tenant =
-            |grant: &GrantEntry| grant.resource.split_once('/').is_some_and(|(name, _)| name == tenant);
+        let is_in_tenant = |grant: &JsonMessage<v1::Grant>| {
+            grant.0.resource.split_once('/').is_some_and(|(name, _)| name == tenant)
+        };
         let (grants, other_grants): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.grants).into_iter().partition(is_in_tenant);
-        let has_group_grants = grants.iter().any(|grant| grant.principal.starts_with("group:"));
+        let has_group_grants = grants.iter().any(|grant| grant.0.principal.starts_with("group:"));
         let homes = std::mem::take(&mut self.home_tenants);
         let is_kept = |name: &String| {
-            let is_own = |grant: &GrantEntry| grant.principal == *name;
+            let is_own = |grant: &JsonMessage<v1::Grant>| grant.0.principal == *name;
             let may_be_member = match homes.get(name) {
-                Some(home) => home.tenant == tenant,
+                Some(home) => home.0.tenant == tenant,
                 None => !other_grants.iter().any(is_own),
             };
             grants.iter().any(is_own) || (has_group_grants && may_be_member)
         };
         self.service_account_descriptions.retain(|name, _| is_kept(name));
-        let kept_homes = homes.iter().filter(|(name, home)| home.tenant == tenant && is_kept(name));
+        let kept_homes = homes.iter().filter(|(name, home)| home.0.tenant == tenant && is_kept(name));
         self.home_tenants = kept_homes.map(|(name, home)| (name.clone(), home.clone())).collect();
         self.grants = grants;
     }
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct HomeTenantEntry {
-    pub tenant: String,
-    #[serde(rename = "automatic")]
-    pub is_automatic: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GrantEntry {
-    pub principal: String,
-    pub role: String,
-    pub resource: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -586,13 +574,15 @@ mod tests {
 
     #[test]
     fn tenant_keeps_the_service_accounts_that_may_be_in_its_groups() {
-        let grant = |principal: &str, resource: &str| GrantEntry {
-            principal: principal.into(),
-            role: "viewer".into(),
-            resource: resource.into(),
+        let grant = |principal: &str, resource: &str| {
+            JsonMessage(v1::Grant {
+                principal: principal.into(),
+                role: "viewer".into(),
+                resource: resource.into(),
+            })
         };
         let home = |name: &str, tenant: &str| {
-            (name.to_owned(), HomeTenantEntry { tenant: tenant.into(), is_automatic: false })
+            (name.to_owned(), JsonMessage(v1::HomeTenant { tenant: tenant.into(), ..Default::default() }))
         };
         let accounts =
             ["service:bare", "service:cart", "service:lab", "service:lab-home", "service:shop-home"];
@@ -617,6 +607,18 @@ mod tests {
         lab.retain_tenant("lab");
         assert_eq!(Vec::from_iter(lab.service_account_descriptions.keys()), ["service:lab"]);
         assert!(lab.home_tenants.is_empty());
+    }
+
+    #[test]
+    fn messages_keep_the_fields_that_earlier_releases_require() {
+        let old = r#"[{"service_accounts":{},"grants":[{"principal":"a","role":"owner","resource":"cluster"}],
+            "home_tenants":{"a":{"tenant":"shop","automatic":false}}},{"g":{"lease_ms":9,"max_tries":0}}]"#;
+        let with_unknown_field = old.replace(r#""role""#, r#""later":1,"role""#);
+        let parsed: (AccessControl, ShareGroups) = serde_json::from_str(&with_unknown_field).unwrap();
+        let mut expected: serde_json::Value = serde_json::from_str(old).unwrap();
+        expected[0]["home_tenants"]["a"]["principal"] = "".into();
+        expected[1]["g"]["group"] = "".into();
+        assert_eq!(serde_json::to_value(parsed).unwrap(), expected);
     }
 
     fn manifest() -> Manifest {

@@ -139,13 +139,10 @@ pub async fn execute_restore(
         // Restore home tenants before grants. Otherwise the order of the grants would determine each principal's
         // automatic home tenant.
         for (principal, home) in access.home_tenants.iter().filter(|(account, _)| !has_home_tenant(account)) {
-            let (principal, tenant) = (principal.clone(), home.tenant.clone());
-            admin.set_home_tenant(v1::HomeTenant { principal, tenant, automatic: home.is_automatic }).await?;
+            admin.set_home_tenant(v1::HomeTenant { principal: principal.clone(), ..home.0.clone() }).await?;
         }
         for grant in &access.grants {
-            let (principal, role, resource) = (&grant.principal, &grant.role, &grant.resource);
-            let (principal, role, resource) = (principal.clone(), role.clone(), resource.clone());
-            admin.create_grant(v1::Grant { principal, role, resource }).await?;
+            admin.create_grant(grant.0.clone()).await?;
         }
     }
     rejection_messages.extend(Box::pin(plan.schemas.run(client, idle_timeout)).await?);

@@ -30,8 +30,8 @@ pub(super) fn remove_unsupported_tenants(manifest: &mut Manifest, regions: &Rest
         if let Some(access) = &mut manifest.access_control {
             access
                 .grants
-                .retain(|grant| grant.resource.split_once('/').is_none_or(|(name, _)| name != tenant));
-            access.home_tenants.retain(|_, home| home.tenant != tenant);
+                .retain(|grant| grant.0.resource.split_once('/').is_none_or(|(name, _)| name != tenant));
+            access.home_tenants.retain(|_, home| home.0.tenant != tenant);
         }
     }
     messages

@@ -36,7 +36,7 @@ pub use error::{Error, empty_if_unsupported};
 pub use export::{Export, TerraformResource};
 pub use grant::{GrantSpec, Role};
 pub use group::{GroupScopeSpec, GroupSpec, QueueSpec, StartPosition};
-pub use model::ExportFormat;
+pub use model::{ExportFormat, JsonMessage};
 pub use object::{API_VERSION, DeletionPolicy, Kind, ObjectId};
 pub use resource::{Resource, Spec};
 pub use schema::{

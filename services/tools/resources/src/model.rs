@@ -6,11 +6,11 @@ use std::sync::LazyLock;
 use meridian_sdk::SdkError;
 use meridian_wire::{CLIENT_DESCRIPTORS, Message};
 use prost_reflect::{
-    DescriptorPool, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor,
-    SerializeOptions,
+    DescriptorPool, DeserializeOptions, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind,
+    MessageDescriptor, SerializeOptions,
 };
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
 use crate::error::Error;
@@ -60,6 +60,35 @@ fn descriptor(name: &str) -> MessageDescriptor {
 
 fn descriptor_of<M: Message>() -> MessageDescriptor {
     descriptor(std::any::type_name::<M>().rsplit("::").next().unwrap_or_default())
+}
+
+fn serialize_message<M: Message, S: Serializer>(
+    message: &M,
+    skip_defaults: bool,
+    to: S,
+) -> Result<S::Ok, S::Error> {
+    let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
+    DynamicMessage::decode(descriptor_of::<M>(), message.encode_to_vec().as_slice())
+        .expect("a message matches its descriptor")
+        .serialize_with_options(to, &options.skip_default_fields(skip_defaults))
+}
+
+/// A message that is stored with all its fields, under the API's names. Reading ignores the fields of later releases.
+#[derive(Clone, Debug, PartialEq)]
+pub struct JsonMessage<M>(pub M);
+
+impl<M: Message> Serialize for JsonMessage<M> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        serialize_message(&self.0, false, to)
+    }
+}
+
+impl<'de, M: Message + Default> Deserialize<'de> for JsonMessage<M> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let options = DeserializeOptions::new().deny_unknown_fields(false);
+        let message = DynamicMessage::deserialize_with_options(descriptor_of::<M>(), from, &options)?;
+        message.transcode_to::<M>().map(Self).map_err(serde::de::Error::custom)
+    }
 }
 
 fn rows_of(message: &str) -> Vec<&'static Row> {
@@ -168,10 +197,7 @@ pub(crate) struct Fields {
 impl Fields {
     pub(crate) fn of<M: Message>(format: ExportFormat, message: &M) -> Self {
         let (descriptor, mut fields) = (descriptor_of::<M>(), Self::default());
-        let options = SerializeOptions::new().use_proto_field_name(true).stringify_64_bit_integers(false);
-        let json = DynamicMessage::decode(descriptor.clone(), message.encode_to_vec().as_slice())
-            .expect("a message matches its descriptor")
-            .serialize_with_options(serde_json::value::Serializer, &options)
+        let json = serialize_message(message, true, serde_json::value::Serializer)
             .expect("a message serialises to JSON");
         fields.write(format, descriptor.name(), &json);
         fields

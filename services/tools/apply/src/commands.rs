@@ -83,7 +83,9 @@ fn warn_and_confirm(args: &ApplyArgs, plan: &ApplyPlan) -> Result<(), CommandFai
     } else if prompt::is_interactive() {
         prompt::confirm("apply the changes?")
     } else if !plan.omissions.is_empty() {
-        Err(refuse("lifting a restriction by omission needs confirmation; set spec.regions, or pass --yes"))
+        Err(refuse(
+            "lifting a restriction needs confirmation; list the regions in spec.regions, or pass --yes",
+        ))
     } else if stderr().is_terminal() && args.diff_args.filename.contains(&PathBuf::from("-")) {
         Err(refuse("cannot ask for confirmation, because the resources come from standard input; pass --yes"))
     } else {

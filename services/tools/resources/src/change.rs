@@ -126,6 +126,9 @@ impl Change {
         collect_field_changes("", &old, &new, &mut change.field_changes);
         change.field_changes.retain(|field| field.path != "name" && field.path != "subject");
         change.omitted_regions = old.get("regions").filter(|_| omits_regions).map(Value::to_string);
+        if let Some(regions) = change.omitted_regions.take_if(|_| old["regionsLocked"] == true) {
+            return Err(Error::LockedRegionsOmitted(regions));
+        }
         /// Returns the current spec, which has the same kind as the desired one.
         macro_rules! current {
             ($kind:ident) => {

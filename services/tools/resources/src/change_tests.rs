@@ -220,6 +220,13 @@ fn omitted_regions_differ_from_all_regions() {
 }
 
 #[test]
+fn locked_tenant_without_regions_is_told_to_list_them() {
+    let error = plan(Kind::Tenant, json!({"regions": ["eu"], "regionsLocked": true}), json!({})).unwrap_err();
+    assert_eq!(error.reason(), "RegionsOmitted");
+    assert!(error.to_string().ends_with(r#"write `regions: ["eu"]`"#), "{error}");
+}
+
+#[test]
 fn refusals_have_the_reasons_of_the_operator() {
     let schema = resource(Kind::Schema, json!({"format": "avro", "text": " "})).unwrap();
     let change = Change::plan(&schema, None).unwrap().unwrap();

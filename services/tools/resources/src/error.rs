@@ -25,9 +25,13 @@ pub enum Error {
     TenantNotAllowed(String),
     /// The object is restricted to these regions, and its spec has none.
     #[error(
-        "spec.regions is omitted, which would lift the restriction to {0}; list the regions, or write [\"*\"] for all"
+        "spec.regions is omitted or empty, which would lift the restriction to {0}; list the regions, or write \
+         [\"*\"] for all"
     )]
     RegionsOmitted(String),
+    /// The tenant is locked to these regions, and its spec has none.
+    #[error("spec.regions is omitted or empty, but the tenant's regions are locked; write `regions: {0}`")]
+    LockedRegionsOmitted(String),
     #[error(transparent)]
     Client(#[from] SdkError),
 }
@@ -52,7 +56,7 @@ impl Error {
             Self::DependencyNotFound(_) => return "DependencyNotFound",
             Self::IncompatibleSchema(_) => return "IncompatibleSchema",
             Self::TenantNotAllowed(_) => return "TenantNotAllowed",
-            Self::RegionsOmitted(_) => return "RegionsOmitted",
+            Self::RegionsOmitted(_) | Self::LockedRegionsOmitted(_) => return "RegionsOmitted",
             Self::Client(SdkError::Refused(refusal)) => refusal,
             Self::Client(_) => return "ClusterUnavailable",
         };

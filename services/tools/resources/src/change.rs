@@ -249,7 +249,14 @@ impl Change {
             || self.consequences.iter().any(|row| matches!(row.kind(), DataErased | DataLeavesRegion))
     }
 
-    /// Describes each consequence in a sentence that names its object.
+    /// Returns what a consequence says about the extent of this deletion, such as ` with its positions`.
+    fn deletion_extent<'a>(&self, row: &'a v1::Consequence) -> Option<&'a str> {
+        let is_own = self.action == ChangeAction::Delete
+            && (self.id.kind != Kind::Stream || row.object == self.id.to_string());
+        row.message.strip_prefix(row.object.as_str())?.strip_prefix(" will be deleted").filter(|_| is_own)
+    }
+
+    /// Describes each consequence that the change's summary lacks, in a sentence that names its object.
     pub fn warnings(&self) -> Vec<String> {
         let unknown = self.may_affect_events().then(|| {
             format!(
@@ -257,7 +264,8 @@ impl Change {
                 self.id
             )
         });
-        self.consequences.iter().map(|row| row.message.clone()).chain(unknown).collect()
+        let others = self.consequences.iter().filter(|row| self.deletion_extent(row).is_none());
+        others.map(|row| row.message.clone()).chain(unknown).collect()
     }
 }
 
@@ -289,6 +297,7 @@ impl fmt::Display for Change {
             Kind::ServiceAccount => ", with its API keys and grants",
             Kind::Tenant | Kind::Grant => "",
         };
+        let contents = self.consequences.iter().find_map(|row| self.deletion_extent(row)).unwrap_or(contents);
         match self.action {
             ChangeAction::Create => return write!(f, "create {}", self.id),
             ChangeAction::Update => write!(f, "update {}", self.id)?,

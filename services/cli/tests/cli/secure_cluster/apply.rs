@@ -125,7 +125,8 @@ fn files_are_applied_compared_exported_and_pruned() {
     assert_contains(&run_ok("apply -f bus --yes"), "1 updated");
     assert_contains(&run_ok("diff -f bus"), "7 unchanged");
     let declined = run(&user, 2, "apply -f bus/shop.yaml --prune", "no\n");
-    assert_contains(&declined, "delete stream shop/old, with its events");
+    assert_contains(&declined, "delete stream shop/old in every region, with all events");
+    assert!(!declined.contains("shop/old will be deleted"), "{declined}");
     run_ok("stream create offsets --tenant shop --cleanup-policy compact");
     assert_contains(&run_ok("apply -f bus/shop.yaml --prune --previous bus"), "1 deleted, 6 unchanged");
     let pruned = run_ok("apply -f bus/shop.yaml --prune");

@@ -237,17 +237,6 @@ impl Export {
         }
         for (subject, settings) in &listing.schema_settings {
             let (id, identity) = (format!("{tenant}/{subject}"), [in_tenant, ("subject", subject.as_str())]);
-            let is_prefix = subject.is_empty() || subject.ends_with(':');
-            let covers =
-                |other: &String| other == subject || (is_prefix && other.starts_with(subject.as_str()));
-            if self.format == ExportFormat::Terraform
-                && settings.mode() == v1::SchemaMode::Import
-                && dependencies.keys().any(covers)
-            {
-                let what =
-                    "forcing import mode over schemas (an empty cluster refuses it; remove `mode` there)";
-                self.omit(what, id.clone());
-            }
             self.add("schema config", id, &identity, settings, dependencies.contains_key(subject));
         }
         Ok(())

@@ -266,6 +266,7 @@ async fn check_transactional_metadata(node: &TestNode) {
     let (admin, metadata) = (client(node).admin(), "orders-transactional-note");
     admin.create_group("orders", "processor", StartFrom::Start, None).await.unwrap();
     let producer = Producer::init(node, "writer").await;
+    producer.add_offsets().await;
     producer.send_offset_with_metadata("orders", 1, metadata).await;
     producer.end(true).await.unwrap();
     wait_until("the transaction's metadata is committed", async || {

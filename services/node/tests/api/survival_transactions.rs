@@ -7,8 +7,8 @@ use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::{
-    AddPartitionsToTxnRequest, EndTxnRequest, GroupId, InitProducerIdRequest, OffsetFetchRequest, ProducerId,
-    TransactionalId, TxnOffsetCommitRequest,
+    AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, GroupId, InitProducerIdRequest,
+    OffsetFetchRequest, ProducerId, TransactionalId, TxnOffsetCommitRequest,
 };
 use meridian_batch::set_transactional_flag;
 use meridian_sdk::{Client, ClientOptions};
@@ -137,6 +137,16 @@ impl<'a> Producer<'a> {
         self.add(STREAM).await.unwrap();
         self.produce(value).await.unwrap();
         self.sequence += 1;
+    }
+
+    pub async fn add_offsets(&self) {
+        let request = AddOffsetsToTxnRequest::default()
+            .with_transactional_id(self.name.clone())
+            .with_producer_id(self.id)
+            .with_producer_epoch(self.epoch)
+            .with_group_id(GroupId(GROUP.into()));
+        let add = async |client: &mut KafkaClient| client.call(3, request.clone()).await.error_code;
+        retry(self.node, add).await.unwrap();
     }
 
     async fn send_offset(&self, offset: i64) {

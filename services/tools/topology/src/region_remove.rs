@@ -187,8 +187,7 @@ async fn estimate_lost_events(client: &Client, name: &str) -> Option<LossEstimat
     let backlog = links.filter_map(|link| Some(link.link.as_ref()?.backlog.as_ref()?.events)).min();
     let sole_copies = region.at_risk.and_then(|at_risk| at_risk.sole_copies).unwrap_or_default();
     let events = region.at_risk.map(|at_risk| at_risk.events).max(backlog)? + sole_copies.events;
-    let comparison_age_ms = region.at_risk.map_or(0, |at_risk| at_risk.age_ms);
-    let report_age = region.age_ms.map(|ms| Duration::from_millis(ms.saturating_add(comparison_age_ms)));
+    let report_age = region.age_ms.map(|ms| Duration::from_millis(ms.saturating_add(sole_copies.age_ms)));
     (events > 0 || sole_copies.unknown_shards == 0).then_some(LossEstimate { events, report_age })
 }
 

@@ -60,6 +60,9 @@ pub struct RemoveRegionArgs {
     /// Remove a region whose nodes are down. Events that no other region has are reported first, and then lost.
     #[arg(long)]
     force: bool,
+    /// Accept the loss of older events that only this region retains.
+    #[arg(long)]
+    discard_history: bool,
     /// Do not ask for confirmation.
     #[arg(long, short)]
     yes: bool,
@@ -128,6 +131,7 @@ async fn remove_region(args: RemoveRegionArgs) -> CommandOutcome {
     let mut editor = LocalRegionEditor::open(&args.data).map_err(dev_error_to_failure)?;
     let mut words: Vec<OsString> = vec!["remove".into(), args.name.as_str().into()];
     words.extend(args.force.then(|| OsString::from("--force")));
+    words.extend(args.discard_history.then(|| OsString::from("--discard-history")));
     words.extend(args.yes.then(|| OsString::from("--yes")));
     let exit = run_region_command(words, &editor.cluster_file_path()).await?;
     if exit == CommandExitCode::Ok {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_metadata::placement::{PlacementChange, ShardRow};
 use meridian_region::{PlacementChangeError, ShardRestoreError, ShardRestoreMode, restore_shards};
 use meridian_shard::{ReplicaProgress, ShardHandle};
-use meridian_types::{NodeId, ShardId, ShardNo};
+use meridian_types::{NodeId, ShardId, ShardNo, counted};
 use meridian_wire::v1::consequence::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -117,8 +117,7 @@ impl Admin {
             ApiError::new(Reason::InvalidArgument, message)
         })?;
         let current_count = self.placement_group().state().replication_factor();
-        if usize::from(replica_count) < current_count {
-            let effect = format!("reduce the replicas of each shard from {current_count} to {replica_count}");
+        if let Some(effect) = replica_reduction_effect(current_count, usize::from(replica_count)) {
             self.report_consequence(
                 Kind::GuaranteeWeakened,
                 &format!("region {}", self.local_node().region),
@@ -148,6 +147,16 @@ impl Admin {
             PlacementChangeError::ProposeFailed(error) => ApiError::from(error),
         }
     }
+}
+
+/// Completes "region NAME will …", if the replication factor falls.
+fn replica_reduction_effect(before: usize, after: usize) -> Option<String> {
+    let tolerance = match after.saturating_sub(1) / 2 {
+        0 => "too few to tolerate a node failure".to_owned(),
+        failures => format!("enough to tolerate the loss of {}", counted(failures, "node")),
+    };
+    (after < before)
+        .then(|| format!("reduce the replicas of each shard from {before} to {after}, {tolerance}"))
 }
 
 fn shard_to_wire(
@@ -191,5 +200,24 @@ fn shard_to_wire(
                 && leader == local_leader
                 && local_progress.is_some_and(|progress| progress.is_caught_up && !progress.is_in_doubt),
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_lower_replication_factor_has_a_consequence() {
+        assert_eq!(
+            replica_reduction_effect(3, 2).as_deref(),
+            Some("reduce the replicas of each shard from 3 to 2, too few to tolerate a node failure")
+        );
+        assert_eq!(
+            replica_reduction_effect(5, 4).as_deref(),
+            Some("reduce the replicas of each shard from 5 to 4, enough to tolerate the loss of 1 node")
+        );
+        assert_eq!(replica_reduction_effect(3, 3), None);
+        assert_eq!(replica_reduction_effect(3, 5), None);
     }
 }

@@ -10,15 +10,7 @@ import { Dialog } from '../ui/dialog';
 import { TextField } from '../ui/text-field';
 import { FailbackDialog } from './failback-dialog';
 import { FailoverDialog } from './failover-dialog';
-import {
-  forecastDrain,
-  forecastMove,
-  forecastReplication,
-  forecastUndrain,
-  type MoveNodes,
-  moveNodes,
-  targets,
-} from './forecast';
+import { forecastDrain, forecastMove, forecastUndrain, type MoveNodes, moveNodes, targets } from './forecast';
 import { ForecastText } from './forecast-text';
 import type { Action } from './region-search';
 import { RemoveRegionDialog } from './remove-region-dialog';
@@ -166,7 +158,6 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
   const text = inputText ?? String(state.replication);
   const replicas = Number(text);
   const isNumber = wholeNumberError(text) === undefined;
-  const forecast = forecastReplication(replicas, state);
   return (
     <ActionDialog
       title={`Replication factor for ${region.name}`}
@@ -190,7 +181,6 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
         value={text}
         onChange={setInputText}
       />
-      {isNumber && replicas !== state.replication && <ForecastText forecast={forecast} state={state} />}
     </ActionDialog>
   );
 }

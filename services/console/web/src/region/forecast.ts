@@ -72,17 +72,6 @@ export function targets(shard: ShardRow, nodes: readonly Node[]): Node[] {
   return activeNodes(nodes).filter((node) => !shard.replicas.some((replica) => replica.node === node.id));
 }
 
-export function forecastReplication(replicas: number, { replication }: RegionSnapshot): string[] {
-  const survives =
-    replicas < 3
-      ? 'If a node fails, publishing to its shards stops until the node is back.'
-      : `Each shard will tolerate the loss of any ${pluralise(Math.floor((replicas - 1) / 2), 'node')}.`;
-  return [
-    `Each shard in the region changes from ${pluralise(replication, 'replica')} to ${replicas}, one node at a time.`,
-    survives,
-  ];
-}
-
 export function forecastReplacement(node: number, { nodes, shards, nameOf }: RegionSnapshot): string[] {
   const effects = [
     `Once the new node has joined, the ${pluralise(shardsOnNode(node, shards).length, 'replica')} of ${nameOf(node)} will be rebuilt from other nodes, and ${nameOf(node)} will be permanently removed.`,

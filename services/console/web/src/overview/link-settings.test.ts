@@ -32,3 +32,14 @@ test('warns of a low limit, and says when events can be missed', () => {
     expect.stringMatching(/^Region eu can start to miss events in 10 min .* shop\/orders/),
   ]);
 });
+
+test('warns only of gaps within 90 days', () => {
+  const preview = create(PreviewLinkUpdateResponseSchema, {
+    link: { origin: 'us', region: 'eu', paused: true },
+    publishedBytesPerSecond: 1n,
+    gapAtMs: 90n * 86_400_000n + 1n,
+    gapStream: { tenant: 'shop', stream: 'orders' },
+  });
+  expect(linkWarnings(preview, 0)).toEqual([]);
+  expect(linkWarnings(preview, 1)).toHaveLength(1);
+});

@@ -5,6 +5,8 @@ import { formatByteRate, formatDuration } from '../text/format';
 import { formatLocalTime } from '../text/timestamps';
 
 const KIB = 1024;
+/** Later gaps get no warning, as in the CLI. */
+const GAP_WARNING_HORIZON_MS = 90 * 86_400_000;
 
 export interface LinkForm {
   /** The bandwidth limit in MiB per second. Empty means no limit. */
@@ -60,6 +62,7 @@ export function linkWarnings(preview: PreviewLinkUpdateResponse, nowMs: number):
       limit < rate &&
       `The limit is below the publish rate of ${origin}, ${formatByteRate(Number(rate))}. The lag will keep growing${link.compression ? ', unless compression makes up the difference' : ''}.`,
     gapAtMs !== undefined &&
+      Number(gapAtMs) - nowMs <= GAP_WARNING_HORIZON_MS &&
       gapStream !== undefined &&
       `Region ${region} can start to miss events in ${formatDuration(Math.max(0, Number(gapAtMs) - nowMs))} (${formatLocalTime(gapAtMs)}). At the current publish rate, retention in ${origin} then deletes events of ${gapStream.tenant}/${gapStream.stream} before they are replicated.`,
   ].filter((warning) => warning !== false);

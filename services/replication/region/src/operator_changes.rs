@@ -49,7 +49,10 @@ impl Region {
         placement: &PlacementHandle,
         change: PlacementChange,
     ) -> Result<(), PlacementChangeError> {
-        if let PlacementChange::MoveReplica { to_node: target_node, shard, .. } = change {
+        // While a move is pending, the placement accepts its repetition and refuses any other, whatever the target's state.
+        if let PlacementChange::MoveReplica { to_node: target_node, shard, .. } = change
+            && placement.state().shard(shard).is_none_or(|row| row.pending_move.is_none())
+        {
             check_replica_move(
                 shard,
                 self.0.local_origin(),

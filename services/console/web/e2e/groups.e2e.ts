@@ -331,6 +331,7 @@ test('a failover lists a global group that still has members as pending', async 
   const { page, errors } = await open(browser, `${cluster.console}/regions/eu`);
   await page.getByRole('button', { name: 'Fail over…' }).click();
   await page.getByRole('button', { name: 'Fail over', exact: true }).click();
+  await page.getByText('Moved 0 streams.').waitFor();
   await page.getByText('1 group still has members in eu.').waitFor();
   await page.getByRole('row', { name: /^ledger .*Pending/ }).waitFor();
   expect(await page.getByText('Cannot move').count()).toBe(0);

@@ -105,6 +105,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         if prompt::is_interactive() {
             let preview = Box::pin(fail_over(&admin, &args, true)).await?;
             if preview.response.moved_count + preview.response.moved_group_count > 0
+                || preview.response.pending_group_count > 0
                 || !preview.response.tenant_moves.is_empty()
             {
                 eprint!("{}", preview.render().as_str());

@@ -7,6 +7,10 @@ test('mentions groups only if some move', () => {
   expect(describeMoved({ movedCount: 0n, movedGroupCount: 2n })).toBe('0 streams and 2 groups');
 });
 
+test('a pending group is reason enough for a failover', () => {
+  expect(movesAnything({ movedCount: 0n, movedGroupCount: 0n, pendingGroupCount: 1n })).toBe(true);
+});
+
 test('counts the tenants that move, even without streams', () => {
   const failed = { movedCount: 0n, movedGroupCount: 0n, tenantMoves: [{ error: 'out of sync' }] };
   const moved = { ...failed, tenantMoves: [...failed.tenantMoves, { error: '' }] };

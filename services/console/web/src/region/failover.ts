@@ -8,6 +8,7 @@ import {
 import { pluralise } from '../text/format';
 
 type Moves = Pick<FailOverRegionResponse, 'movedCount' | 'movedGroupCount'> & {
+  pendingGroupCount?: bigint;
   tenantMoves?: readonly { error: string }[];
 };
 
@@ -16,7 +17,8 @@ export function movedTenantCount({ tenantMoves = [] }: Moves): number {
 }
 
 export function movesAnything(moves: Moves): boolean {
-  return moves.movedCount + moves.movedGroupCount > 0n || movedTenantCount(moves) > 0;
+  const groupCount = moves.movedGroupCount + (moves.pendingGroupCount ?? 0n);
+  return moves.movedCount + groupCount > 0n || movedTenantCount(moves) > 0;
 }
 
 /** Returns, for example, `1 tenant, 2 streams and 1 group`. Queues count as groups. */

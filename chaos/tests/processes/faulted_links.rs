@@ -249,9 +249,15 @@ fn repair_keeps_transactions_and_home_ordered_and_grown_streams() {
     let spanning = begin(r#"{"spanning":0}"#);
 
     let (dir, snapshot_dir) = (cluster.node_dir("us").to_owned(), cluster.test_file_path("us-old"));
-    cluster.pause("us");
+    // No other region may run while us is paused. During a slow copy, it would become the ordered stream's home, and
+    // the rollback would lose no cuts.
+    for region in ["eu", "ap", "us"] {
+        cluster.pause(region);
+    }
     copy_dir(&dir, &snapshot_dir);
-    cluster.resume("us");
+    for region in ["us", "eu", "ap"] {
+        cluster.resume(region);
+    }
     spanning.end(true);
     begin(r#"{"aborted":0}"#).end(false);
     begin(r#"{"committed":0}"#).end(true);

@@ -76,7 +76,7 @@ impl GroupManager {
     pub(crate) async fn send_to_coordinator(
         &self,
         id: &GroupId,
-        request: v1::AskGroupRequest,
+        mut request: v1::AskGroupRequest,
     ) -> Result<Answer, ApiError> {
         if let Some(dry_run) = self.gateway().dry_run() {
             return self.answer_in_dry_run(dry_run, id, request).await;
@@ -104,6 +104,10 @@ impl GroupManager {
             };
             match response {
                 Err(error) if is_transient(&error) && Instant::now() < deadline => {
+                    // A second long poll would use up what the failover has left of the member's session.
+                    if let Some(Ask::Heartbeat(heartbeat)) = &mut request.ask {
+                        heartbeat.wait_ms = 0;
+                    }
                     tokio::time::sleep(ROUTING_RETRY_INTERVAL).await;
                 }
                 response => return response,

@@ -230,7 +230,6 @@ impl<C: Caller> ShareFetchResponseBuilder<'_, C> {
             max_events: max_events as u32,
             wait_ms: wait.as_millis() as u64,
             lanes: lanes.keys().map(|lane| (*lane).into()).collect(),
-            by_topic: true,
             ..v1::ReceiveRequest::default()
         };
         let response = self.session.caller().call_rpc(request).await;

@@ -359,7 +359,7 @@ type ReceiveRequest struct {
 	// Set to true if the worker has failed over from its first endpoint. If `region` is empty, such a request fails with
 	// NOT_LEADER instead of creating a queue that already exists in another region.
 	FailedOver bool `protobuf:"varint,10,opt,name=failed_over,json=failedOver,proto3" json:"failed_over,omitempty"`
-	// Set by the Kafka listener, whose clients read each origin as a separate topic. While only such workers use the queue,
+	// Set to true if the worker reads only some origins. While only such workers use the queue,
 	// an origin that none of them has requested in `lanes` does not count as lag.
 	ByTopic       bool `protobuf:"varint,11,opt,name=by_topic,json=byTopic,proto3" json:"by_topic,omitempty"`
 	unknownFields protoimpl.UnknownFields

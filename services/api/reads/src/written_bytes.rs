@@ -98,7 +98,7 @@ fn save_due_snapshots(reads: &ReadRouter) -> Result<(), ReadError> {
     let (host, at_ms) = (reads.shard_host(), reads.clock().now().0);
     let (reader, hour, mut due_shards) = (host.reader(), at_ms / HOUR_MS, Vec::new());
     for shard in host.all_shards() {
-        // What a replica copies while it catches up was written earlier.
+        // A replica that is catching up copies events that were written earlier.
         if shard.id.origin == host.local_origin()
             && shard.progress().is_caught_up
             && Snapshot::load(&reader, shard.id, hour)?.is_none()

@@ -231,7 +231,7 @@ func (x *ValidateChangesResponse) GetResults() []*ChangeResult {
 	return nil
 }
 
-// What a call would return and cause.
+// The predicted response and consequences of a call.
 type ChangeResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The call's error, if it would fail. If the change is valid but the caller may only view its object, this is

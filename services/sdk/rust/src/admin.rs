@@ -76,9 +76,9 @@ pub struct RangeDigest {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct DryRun<T> {
-    /// What the calls would return. IDs of new objects are not valid outside the dry run.
+    /// The predicted result of the calls. IDs of new objects are not valid outside the dry run.
     pub value: T,
-    /// What an operator should know before making the changes.
+    /// The effects to review before making the changes.
     pub consequences: Vec<v1::Consequence>,
     /// The accepted changes, in order.
     pub changes: Vec<v1::ProposedChange>,

@@ -35,7 +35,7 @@ struct SearchCall {
     scanned_events: u64,
 }
 
-/// What a search has found since its previous page.
+/// The results of a search since its previous page.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SearchPage {

@@ -11,7 +11,7 @@ use crate::violation::{Invariant, Violation};
 /// Only an unrestricted object has this region.
 const FUTURE_REGION: &str = "any added region";
 
-/// What only a request can change in a tenant or a stream.
+/// The settings of a tenant or stream that only a request can change.
 #[derive(Debug, PartialEq)]
 struct Configuration {
     /// Empty if the object is not restricted.

@@ -9,7 +9,7 @@ use meridian_wire::v1::consequence::Kind;
 use super::change::Change;
 use super::report::{Object, Report, region_names};
 
-/// Where the data of a stream or tenant is stored.
+/// The regions that store a stream or tenant.
 pub(super) struct Residency {
     /// The regions that have a copy, including those that are giving it up.
     pub storing: BTreeSet<RegionId>,

@@ -117,7 +117,7 @@ fn compare_settings(tenant: &TenantName, old: &TenantSchemas, new: &TenantSchema
     }
 }
 
-/// What a stream's contract demands of keys or of values.
+/// A stream contract's requirements for keys or for values.
 struct ContractRule {
     part: &'static str,
     enforcement: SchemaEnforcement,

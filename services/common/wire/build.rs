@@ -8,7 +8,7 @@ use prost::Message as _;
 mod codegen;
 
 /// The files with the services of the client listener, in the order of docs/reference/permissions.md.
-const CLIENT_PROTOS: [&str; 14] = [
+const CLIENT_PROTOS: [&str; 15] = [
     "events.proto",
     "streams.proto",
     "groups.proto",
@@ -17,6 +17,7 @@ const CLIENT_PROTOS: [&str; 14] = [
     "cluster.proto",
     "topology.proto",
     "links.proto",
+    "tiering.proto",
     "access.proto",
     "billing.proto",
     "schemas.proto",

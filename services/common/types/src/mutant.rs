@@ -175,6 +175,8 @@ pub enum NodeMutant {
     PurgeTombstoneKeepValue,
     /// Log compaction lets an aborted event supersede the earlier events of its key.
     AbortedEventSupersedes,
+    /// A node applies the local retention to events that are not in the bucket yet.
+    EvictBeforeUpload,
 }
 
 impl NodeMutant {

@@ -3,6 +3,7 @@
 //! The settings are stored as stream labels, so clients, backups and nodes of every release preserve them.
 
 mod compaction;
+mod tiering;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,6 +14,7 @@ pub use compaction::{
     CompactionPolicy, DeleteRetention, IMPORT_REGION_LABEL, LogCompaction, MaxCompactionLag,
     MinCleanableDirtyRatio, MinCompactionLag,
 };
+pub use tiering::{LocalRetention, LocalRetentionBytes, TieringPolicy};
 
 /// The labels of a stream.
 pub type Labels = BTreeMap<String, String>;
@@ -211,6 +213,11 @@ mod tests {
         assert_eq!(labels_for(DeleteRetention(5)), single_label("kafka.delete.retention.ms", "5"));
         assert_eq!(labels_for(MinCompactionLag(5)), single_label("kafka.min.compaction.lag.ms", "5"));
         assert_eq!(labels_for(MaxCompactionLag(5)), single_label("kafka.max.compaction.lag.ms", "5"));
+        assert_eq!(
+            labels_for(LocalRetention(Duration::from_secs(5))),
+            single_label("meridian.local-retention-ms", "5000")
+        );
+        assert_eq!(labels_for(LocalRetentionBytes(5)), single_label("meridian.local-retention-bytes", "5"));
         assert_eq!(labels_for(MeteringWindow(10_000)), single_label("window.ms", "10000"));
         assert_eq!(
             labels_for(SkipStalledAfter(Duration::from_secs(5))),

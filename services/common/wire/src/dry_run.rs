@@ -11,6 +11,8 @@ pub const DRY_RUN_CHANGES: &[&str] = &[
     v1::DeleteStreamRequest::PATH,
     v1::TrimStreamRequest::PATH,
     v1::SettleDeletionRequest::PATH,
+    v1::FillStreamRequest::PATH,
+    v1::RotateTenantKeyRequest::PATH,
     v1::CreateGroupRequest::PATH,
     v1::UpdateGroupRequest::PATH,
     v1::ResetGroupRequest::PATH,

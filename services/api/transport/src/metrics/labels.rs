@@ -82,11 +82,11 @@ labels! {
         stream: String,
     }
 
-    /// Identifies a stream whose log compaction is paused.
+    /// Identifies a stream whose log compaction is paused, or whose tiering fails.
     StreamReasonLabel {
         /// The stream, formatted as in `StreamLabel`.
         stream: String,
-        /// What compaction waits for.
+        /// What compaction waits for, or what failed.
         reason: &'static str,
     }
 
@@ -96,6 +96,17 @@ labels! {
         stream: String,
         /// The group's name.
         group: String,
+    }
+
+    /// A kind of request to the bucket.
+    OperationLabel {
+        operation: &'static str,
+    }
+
+    /// A kind of request to the bucket, and why it failed.
+    OperationReasonLabel {
+        operation: &'static str,
+        reason: &'static str,
     }
 
     /// Identifies a tenant.

@@ -14,8 +14,8 @@ use meridian_wire::ApiError;
 
 pub use labels::{
     AddressLabel, BudgetLabel, CertificateLabel, CheckLabel, GroupLabel, ListenerLabel, NodeLabel,
-    QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel, StreamReasonLabel,
-    TenantLabel, TraceLabel,
+    OperationLabel, OperationReasonLabel, QuotaLabel, ReasonLabel, RegionLabel, SourceLabel,
+    StreamGroupLabel, StreamLabel, StreamReasonLabel, TenantLabel, TraceLabel,
 };
 pub use set_counter::SettableCounter;
 pub use table::{MetricDescription, Metrics, list_metrics};

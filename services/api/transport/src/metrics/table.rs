@@ -19,8 +19,8 @@ use prometheus_client::registry::{Metric, Registry, Unit};
 use super::gauge_set::GaugeSet;
 use super::labels::{
     AddressLabel, BudgetLabel, BuildLabel, CertificateLabel, CheckLabel, GroupLabel, Labels, ListenerLabel,
-    NodeLabel, QuotaLabel, ReasonLabel, RegionLabel, SourceLabel, StreamGroupLabel, StreamLabel,
-    StreamReasonLabel, TenantLabel, TraceLabel,
+    NodeLabel, OperationLabel, OperationReasonLabel, QuotaLabel, ReasonLabel, RegionLabel, SourceLabel,
+    StreamGroupLabel, StreamLabel, StreamReasonLabel, TenantLabel, TraceLabel,
 };
 use super::maybe_gauge::OptionalGauge;
 
@@ -210,6 +210,24 @@ metrics! {
          The coordinator reports up to 100 streams";
         log_compaction_overdue_seconds: GaugeSet<StreamLabel, u64>, "Seconds by which a stream's oldest uncompacted event on this node exceeds \
          `max.compaction.lag.ms`, for the 100 most overdue streams";
+        tier_store_usable: OptionalGauge, "1 if this node can use its region's bucket, and 0 if it cannot. Absent without a bucket";
+        tier_stored_bytes: Gauge, "Size of the segments in the region's bucket. Every node of the region reports the same value";
+        tier_requests: Family<OperationLabel, Counter>, "Requests from this node to the bucket";
+        tier_request_errors: Family<OperationReasonLabel, Counter>, "Failed requests to the bucket; included in tier_requests";
+        tier_transferred_bytes: Family<OperationLabel, Counter>, "Bytes that this node sent to the bucket or received from it";
+        tier_read_bytes: Counter, "Bytes of events that this node read from segments";
+        tier_uploaded_bytes: Counter, "Bytes of segments that this node uploaded";
+        tier_filled_bytes: Counter, "Bytes of events that this node copied from other regions into the bucket";
+        tier_commits: Counter, "Manifests that this node committed to the catalog";
+        tier_repaired_objects: Counter, "Lost or damaged objects that this node replaced";
+        tier_deleted_objects: Counter, "Objects that this node deleted from the bucket";
+        tier_diverged_lanes: Counter, "Times that a lane's uploaded events differed from its current history";
+        tier_upload_backlog_bytes: Gauge, "Estimated bytes that this node has yet to upload";
+        tier_upload_lag_seconds: GaugeSet<StreamLabel, u64>, "Seconds by which the upload of a stream's events is overdue";
+        tier_failing_streams: GaugeSet<StreamReasonLabel, u64>, "1 if this node's last attempt to update a stream's segments failed";
+        tier_damaged_objects: GaugeSet<StreamLabel, u64>, "Lost or damaged objects of a stream that have not been repaired";
+        tier_erasure_overdue_seconds: GaugeSet<StreamLabel, u64>, "Seconds by which the erasure of a stream's deleted events from the bucket is overdue";
+        tier_old_keys: Gauge, "Tenant keys in the region that a rotation has yet to delete";
         settled_files: Counter, "Volume files that were emptied to reclaim their disk space";
         volume_size_bytes: Gauge, "Bytes in the volume's files, excluding preallocated files";
         volume_dead_bytes: Gauge, "Reclaimable part of volume_size_bytes: data that was deleted or rewritten elsewhere";

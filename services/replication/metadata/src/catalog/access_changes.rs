@@ -177,6 +177,9 @@ impl Catalog {
         self.access.remove_tenant(name);
         self.share_groups.remove_tenant(id);
         self.schemas.remove_tenant(id);
+        self.tiers.update_regions(|tiers| {
+            tiers.keys.remove_mut(&id);
+        });
         self.billing.remove_tenant_quota(id);
         self.billing.remove_tenant_from_organisation(id, now);
         let row = TenantRow::unrestricted(id, name.clone());

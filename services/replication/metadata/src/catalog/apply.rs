@@ -41,6 +41,7 @@ use super::shard_set_changes::{
 use super::shard_set_wire::ShardSetChange;
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
 use super::stream_restores::{record_deletion, restore_stream};
+use super::tier_changes::{change_tiers, erase_departed_tiers};
 use crate::catalog::FeatureLevel;
 
 /// Number of stream id ranges, each with `STREAM_ID_RANGE_SIZE` ids. A cluster's UUID selects the range in which the
@@ -75,7 +76,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         {
             FeatureLevel::V0_4
         }
-        CatalogChange::Failovers(_) => FeatureLevel::V0_4,
+        CatalogChange::Failovers(_) | CatalogChange::Tiers(_) => FeatureLevel::V0_4,
         CatalogChange::ShardSets(ShardSetChange::SetRegionLock { .. }) => FeatureLevel::V0_4,
         CatalogChange::ShardSets(_) => FeatureLevel::V0_3,
         CatalogChange::Schemas(_) | CatalogChange::Homes(_) => FeatureLevel::V0_3,
@@ -117,6 +118,7 @@ impl Catalog {
         }
         let Command { request_id, proposed_at, change } = command;
         let metered_topology = TopologySnapshot::take(self);
+        let (regions, shard_sets) = (self.regions.clone(), self.shard_sets.rows.clone());
         let outcome = match change {
             CatalogChange::BootstrapCluster(genesis) => self.bootstrap(genesis, proposed_at)?,
             change => {
@@ -126,6 +128,9 @@ impl Catalog {
                 })?
             }
         };
+        if !regions.ptr_eq(&self.regions) || !shard_sets.ptr_eq(&self.shard_sets.rows) {
+            erase_departed_tiers(self, proposed_at);
+        }
         advance_shard_set_retirement(self);
         if let Some(topology) = metered_topology {
             topology.record_facts_for_changes(self, proposed_at);
@@ -169,6 +174,9 @@ impl Catalog {
             CatalogChange::TrimStream(trim_cursor) => self.trim_stream(&trim_cursor),
             CatalogChange::RecordTrimTimes(times) => self.record_trim_times(times),
             CatalogChange::AdvanceHorizons(command) => advance_horizons(self, command, at),
+            CatalogChange::Tiers(command) => {
+                change_tiers(self, *command, at).map(CommandOutcome::TiersChanged)
+            }
             CatalogChange::PutShareGroup(row) if self.tenant(TenantId(row.tenant_id)).is_none() => {
                 Err(catalog_error(Code::TenantNotFound, format!("tenant {} does not exist", row.tenant_id)))
             }
@@ -432,6 +440,7 @@ impl Catalog {
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
         self.compaction_horizons.remove_mut(&id);
+        self.tiers.update_regions(|tiers| tiers.begin_erasure(id, at));
         record_deletion(self, &stream);
         self.homes.remove(id);
         self.failovers.paths.remove_mut(&id);

@@ -10,6 +10,7 @@ pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
 pub use meridian_wire::v1::catalog_domain_change::Change as DomainChange;
 pub use meridian_wire::v1::catalog_failover_change::Change as FailoverChange;
 pub use meridian_wire::v1::catalog_home_change::Change as HomeChange;
+pub use meridian_wire::v1::catalog_tier_change::Change as TierChange;
 use uuid::Uuid;
 
 use super::links::UpdateLink;
@@ -18,6 +19,7 @@ use super::removal_step::RegionRemovalStep;
 use super::restore_command::{PendingRestore, RestoreRegion};
 use super::rows::{NodeRow, RegionRow, ServiceAccountRow, StreamSettings};
 use super::shard_set_wire::ShardSetChange;
+use super::tier_rows::StreamTier;
 use super::trim_times::TrimTimes;
 
 /// Idempotency key of a command. A command proposed again with the same id gets the recorded reply and is not applied
@@ -66,6 +68,8 @@ pub enum CatalogChange {
     RecordTrimTimes(TrimTimes),
     /// Advances the compaction horizons of the streams whose preconditions still hold.
     AdvanceHorizons(v1::CatalogAdvanceHorizons),
+    /// Changes the manifests, tenant keys or fills of tiered storage.
+    Tiers(Box<v1::CatalogTierChange>),
     /// Stores or deletes the settings of a Kafka share group.
     PutShareGroup(v1::CatalogShareGroup),
     /// Changes some settings of the link from one region to another.
@@ -109,6 +113,17 @@ pub enum CatalogChange {
 impl Eq for CatalogChange {}
 
 impl CatalogChange {
+    /// A command for a region's tiered storage.
+    pub fn from_tier_change(region: RegionId, change: TierChange) -> Self {
+        Self::Tiers(Box::new(v1::CatalogTierChange { region: region.0.into(), change: Some(change) }))
+    }
+
+    /// Replaces the row `current` with `next`, at the next version. Fails with a version conflict if the row has changed,
+    /// if the tenant key was dropped, or if `next` is not compacted through the stream's last purge.
+    pub fn commit_tier(current: &StreamTier, next: &StreamTier) -> Self {
+        Self::from_tier_change(current.region, TierChange::Commit(current.commit_to(next)))
+    }
+
     /// A command for failovers.
     pub fn from_failover_change(change: FailoverChange) -> Self {
         Self::Failovers(Box::new(v1::CatalogFailoverChange { change: Some(change) }))

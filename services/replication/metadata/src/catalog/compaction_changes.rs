@@ -58,7 +58,11 @@ pub(super) fn advance_horizons(
         let newest_event_time = Timestamp(advance.newest_event_ms);
         let position =
             HorizonPosition { generation: horizon.generation + 1, cursor, reached_at: at, newest_event_time };
-        if horizon.advance(&position, advance.purges) {
+        let is_blocked = horizon
+            .pending_purge
+            .as_ref()
+            .is_some_and(|purge| catalog.tiers.region_blocking_purge(row.id, purge.generation).is_some());
+        if horizon.advance(&position, advance.purges && !is_blocked) {
             horizons.insert_mut(row.id, horizon);
         }
     }

@@ -55,6 +55,7 @@ impl From<&Command> for v1::CatalogCommand {
             }
             CatalogChange::RecordTrimTimes(times) => WireChange::NoteTrimTimes(times.into()),
             CatalogChange::AdvanceHorizons(command) => WireChange::AdvanceHorizons(command.clone()),
+            CatalogChange::Tiers(command) => WireChange::ChangeTiers(command.as_ref().clone()),
             CatalogChange::PutShareGroup(row) => WireChange::PutShareGroup(row.clone()),
             CatalogChange::UpdateLink(update) => WireChange::UpdateLink(update.into()),
             CatalogChange::ShardSets(change) => WireChange::ChangeShardSets(change.into()),
@@ -132,6 +133,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::TrimStream(trim) => CatalogChange::TrimStream(parse_cursor(&trim.before)?),
             WireChange::NoteTrimTimes(times) => CatalogChange::RecordTrimTimes(times.try_into()?),
             WireChange::AdvanceHorizons(command) => CatalogChange::AdvanceHorizons(command),
+            WireChange::ChangeTiers(command) => CatalogChange::Tiers(Box::new(command)),
             WireChange::PutShareGroup(row) => CatalogChange::PutShareGroup(row),
             WireChange::UpdateLink(update) => CatalogChange::UpdateLink(update.try_into()?),
             WireChange::ChangeShardSets(change) => CatalogChange::ShardSets(change.try_into()?),
@@ -557,6 +559,7 @@ impl From<&CommandOutcome> for v1::CatalogReply {
                 WireReply::AccessChanged(v1::CatalogAccessChanged { changed: *changed })
             }
             CommandOutcome::HorizonsAdvanced => WireReply::HorizonsAdvanced(v1::CatalogHorizonsAdvanced {}),
+            &CommandOutcome::TiersChanged(changed) => WireReply::TiersChanged(changed),
             CommandOutcome::AuditUpdated => WireReply::AuditNoted(v1::CatalogAuditNoted {}),
             &CommandOutcome::LinkUpdated(changed) => {
                 WireReply::LinkUpdated(v1::CatalogLinkUpdated { changed })
@@ -631,6 +634,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
         }
         WireReply::AccessChanged(access) => CommandOutcome::AccessChanged(access.changed),
         WireReply::HorizonsAdvanced(_) => CommandOutcome::HorizonsAdvanced,
+        WireReply::TiersChanged(changed) => CommandOutcome::TiersChanged(changed),
         WireReply::AuditNoted(_) => CommandOutcome::AuditUpdated,
         WireReply::ShareGroupStored(reply) => CommandOutcome::ShareGroupStored(reply.changed),
         WireReply::LinkUpdated(reply) => CommandOutcome::LinkUpdated(reply.changed),

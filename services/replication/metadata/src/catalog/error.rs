@@ -64,6 +64,7 @@ impl From<CatalogError> for ApiError {
             | CatalogErrorCode::StreamProtected
             | CatalogErrorCode::ShardSet
             | CatalogErrorCode::Home
+            | CatalogErrorCode::Tiering
             | CatalogErrorCode::SchemaRegistry
             | CatalogErrorCode::AuditFull => Reason::CatalogRefused,
         };

@@ -17,6 +17,8 @@ use crate::machine::{MAX_COMMAND_BYTES, StateMachine, UnsupportedDataError};
 const MAX_MOVE_COMMAND_BYTES: usize = 8 << 20;
 /// A cursor with the maximum number of lanes takes just over 1 MiB.
 const MAX_HORIZON_COMMAND_BYTES: usize = 2 << 20;
+/// A commit takes about 70 bytes for each lane that it changes.
+const MAX_TIER_COMMAND_BYTES: usize = 8 << 20;
 
 impl Command {
     /// Encodes the command for the Raft log.
@@ -43,6 +45,7 @@ fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedDataE
         Some(Change::Audit(audit)) => audit.change.is_some(),
         Some(Change::Billing(billing)) => billing.change.is_some(),
         Some(Change::ChangeSchemas(schemas)) => schemas.change.is_some(),
+        Some(Change::ChangeTiers(tiers)) => tiers.change.is_some(),
         change => change.is_some(),
     };
     if !is_known_change {
@@ -65,6 +68,7 @@ impl StateMachine for Catalog {
             Ok(Some(Change::Billing(_))) => MAX_BILLING_COMMAND_BYTES,
             Ok(Some(Change::ChangeSchemas(_))) => MAX_SCHEMA_COMMAND_BYTES,
             Ok(Some(Change::AdvanceHorizons(_))) => MAX_HORIZON_COMMAND_BYTES,
+            Ok(Some(Change::ChangeTiers(_))) => MAX_TIER_COMMAND_BYTES,
             Ok(Some(Change::ChangeHomes(v1::CatalogHomeChange {
                 change:
                     Some(

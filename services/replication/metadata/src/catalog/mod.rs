@@ -62,6 +62,9 @@ mod state;
 mod stream_restores;
 #[cfg(test)]
 mod tests;
+mod tier_changes;
+mod tier_rows;
+mod tiers;
 mod transaction_cuts;
 mod trim_times;
 
@@ -72,7 +75,7 @@ pub use billing::{BillingState, OrganisationRow, RateCardRow};
 pub use billing_changes::{MAX_RATE_CARD_BYTES, format_invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, BootstrapCluster, CatalogChange, Command, CreateStream,
-    DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, UpdateStream,
+    DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, TierChange, UpdateStream,
 };
 pub use compaction::{CompactionHorizon, HorizonPosition};
 pub use compaction_changes::horizon_precondition;
@@ -115,6 +118,8 @@ pub use shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 pub use shard_set_wire::ShardSetChange;
 pub use share_groups::ShareGroups;
 pub use state::Catalog;
+pub use tier_rows::{StreamTier, TierLane};
+pub use tiers::{TenantKey, Tiers};
 pub use transaction_cuts::CutOutcome;
 pub use trim_times::TrimTimes;
 

@@ -26,6 +26,8 @@ pub enum CommandOutcome {
     StreamDeleted(Arc<StreamRow>),
     StreamTrimmed(StreamId),
     HorizonsAdvanced,
+    /// A `TierChange` was applied. False if nothing changed.
+    TiersChanged(bool),
     NodeRegistered(Arc<NodeRow>),
     NodeRemoved(NodeId),
     /// A region was restored. Contains the region's row, with its new incarnation.

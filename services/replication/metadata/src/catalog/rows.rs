@@ -307,6 +307,13 @@ pub struct StreamRow {
     pub shard_set_shards: Option<ShardRange>,
 }
 
+impl StreamRow {
+    /// The number that identifies the stream's shard set, or 0 if it has none.
+    pub fn first_shard(&self) -> ShardNo {
+        ShardNo(self.shard_set_shards.map_or(0, |shards| shards.first))
+    }
+}
+
 /// A deleted stream, and the nodes that may not have seen the deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamDeletion {

@@ -496,8 +496,8 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
     }
 }
 
-/// Retires unused shard sets, marks a region as having erased a set once all its nodes have, and deletes retired sets
-/// that no region stores. Runs after every command, because removing a stream, tenant, node or region can make any of
+/// Retires unused shard sets, marks a region as having erased a set once its nodes and bucket have, and deletes retired
+/// sets that no region stores. Runs after every command, because removing a stream, tenant, node or region can make any of
 /// these due.
 pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
     for set in catalog.shard_sets.rows.clone().values() {
@@ -515,9 +515,10 @@ pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
                 let nodes = catalog.nodes().filter(|row| row.region == region.id).map(|row| row.id);
                 let (erased, pending): (Vec<_>, Vec<_>) =
                     nodes.partition(|node| set.nodes_done_erasing.contains(node));
-                *state =
-                    if pending.is_empty() { ShardSetMembership::Erased } else { ShardSetMembership::Erasing };
-                if !pending.is_empty() {
+                let is_erased = pending.is_empty()
+                    && !catalog.tiers.in_region(region.id).any(|tier| tier.first_shard == set.id());
+                *state = if is_erased { ShardSetMembership::Erased } else { ShardSetMembership::Erasing };
+                if !is_erased {
                     nodes_done_erasing.extend(erased);
                     is_erased_everywhere = false;
                 }

@@ -60,6 +60,7 @@ impl Catalog {
             trim_times: self.trim_times.values().map(|trim_times| trim_times.as_ref().into()).collect(),
             compaction_horizons: self.compaction_horizons().map(CompactionHorizon::to_wire).collect(),
             first_stream_compacted_by_default: self.first_stream_compacted_by_default,
+            tiers: self.tiers.to_wire(),
             share_groups: self.share_groups.to_wire(),
             links: self.link_settings.to_wire(),
             shard_sets: shard_sets_to_wire(&self.shard_sets),
@@ -156,6 +157,7 @@ impl Catalog {
             let horizon = CompactionHorizon::from_wire(horizon).map_err(to_unsupported_error)?;
             catalog.compaction_horizons.insert_mut(horizon.compact_before.stream, horizon);
         }
+        catalog.tiers = super::tiers::Tiers::from_wire(state.tiers).map_err(to_unsupported_error)?;
         catalog.link_settings =
             super::links::LinkSettingsTable::from_wire(state.links).map_err(to_unsupported_error)?;
         catalog.shard_sets = shard_sets_from_wire(state.shard_sets).map_err(to_unsupported_error)?;

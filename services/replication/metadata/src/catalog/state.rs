@@ -9,7 +9,7 @@ use meridian_access::{AUDIT_STREAM_NAME, USAGE_STREAM_NAME};
 use meridian_schema_store::SchemaStore;
 use meridian_types::feature_level::FeatureLevel;
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::settings::{CompactionPolicy, LogCompaction};
+use meridian_types::settings::{CompactionPolicy, LogCompaction, TieringPolicy};
 use meridian_types::{
     ClusterUuid, Cursor, DiskUuid, Lane, NodeId, Partition, RegionId, RegionName, ShardId, StreamId,
     StreamName, TenantId, TenantName, Timestamp,
@@ -30,6 +30,8 @@ use super::restore_rows::Restores;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::shard_set_rows::ShardSets;
 use super::share_groups::ShareGroups;
+use super::tier_rows::StreamTier;
+use super::tiers::Tiers;
 use super::trim_times::TrimTimes;
 
 /// Number of recent replies stored to deduplicate retried commands. A proposer gives up long before this many other
@@ -68,6 +70,7 @@ pub struct Catalog {
     pub(crate) homes: StreamHomes,
     pub(crate) failovers: Failovers,
     pub(crate) restores: Restores,
+    pub(crate) tiers: Tiers,
     pub(crate) shard_sets: ShardSets,
     pub(crate) schemas: SchemaStore,
     /// Total number of partitions in each tenant's streams.
@@ -303,6 +306,30 @@ impl Catalog {
     /// Iterates over the compaction horizons in stream id order.
     pub fn compaction_horizons(&self) -> impl Iterator<Item = &CompactionHorizon> {
         self.compaction_horizons.values()
+    }
+
+    pub fn tiers(&self) -> &Tiers {
+        &self.tiers
+    }
+
+    /// Returns a stream's local retention. `None` unless the stream is tiered, and `region` stores it and has a bucket.
+    pub fn tiering_policy(&self, stream: StreamId, region: RegionId) -> Option<TieringPolicy> {
+        self.tiers.store_id(region)?;
+        let row = self.stream(stream).filter(|row| self.may_store_shard(region, row.first_shard()))?;
+        TieringPolicy::from_labels(&row.settings.labels)
+    }
+
+    /// Returns a stream's row in `region`, or version 0, from which the first commit starts.
+    pub fn tier_or_empty(&self, stream: &StreamRow, region: RegionId) -> Arc<StreamTier> {
+        self.tiers.get(stream.id, region).cloned().unwrap_or_else(|| {
+            Arc::new(StreamTier {
+                stream: stream.id,
+                tenant: stream.tenant,
+                region,
+                first_shard: stream.first_shard(),
+                ..StreamTier::default()
+            })
+        })
     }
 
     /// Whether the stream rejects publishes, because a restore from a backup is unfinished.

@@ -240,7 +240,7 @@ impl ShardHost {
     fn start_shard(
         &self,
         shard: ShardId,
-        lanes: ShardLanesSummary,
+        mut lanes: ShardLanesSummary,
         recovered_shard: Option<RecoveredShard>,
         frame_prefixes: &FramePrefixes,
     ) -> Result<ShardHandle, ShardOpenError> {
@@ -248,23 +248,19 @@ impl ShardHost {
         let kind = if shard.origin == config.local_origin { ShardKind::Origin } else { ShardKind::Mirror };
         let applied_mark = index.last_applied_frame(shard)?;
         let promised_epoch = self.promised_epochs.get(&shard).copied().unwrap_or_default();
-        let recover_replica = |lanes: &ShardLanesSummary| -> Result<Replica, ShardOpenError> {
-            let recovery = RecoveredReplicaState {
-                last_applied_frame: index.last_applied_frame(shard)?,
-                next_offsets: lanes.next_offsets.clone(),
-                promised_epoch,
-            };
-            Ok(Replica::recover(
-                shard,
-                config.local_node,
-                config.boot_count,
-                kind,
-                recovery,
-                config.max_cached_producers,
-            ))
+        let recovery = RecoveredReplicaState {
+            last_applied_frame: applied_mark,
+            next_offsets: std::mem::take(&mut lanes.next_offsets),
+            promised_epoch,
         };
-        let mut lanes = lanes;
-        let mut replica = recover_replica(&lanes)?;
+        let mut replica = Replica::recover(
+            shard,
+            config.local_node,
+            config.boot_count,
+            kind,
+            recovery,
+            config.max_cached_producers,
+        );
         let mut tail = self.shared.tail_cache.new_tail();
         let mut unapplied_frames: VecDeque<PendingFrame> = VecDeque::new();
         let applied_seq = applied_mark.map_or(Seq::ZERO, |mark| mark.seq);
@@ -306,8 +302,8 @@ impl ShardHost {
                     .map_err(|reason| ShardOpenError::InvalidCheckpoint(shard, seq, reason))?;
                 let skipped = index.skip_dropped_frames(shard, &dropped_run, location)?;
                 lanes.add_frames(&earlier_effects);
-                lanes.add_checkpoint(&dropped_run, skipped);
-                replica = recover_replica(&lanes)?;
+                lanes.add_checkpoint(skipped);
+                replica.replay_checkpoint(&dropped_run);
                 tail = self.shared.tail_cache.new_tail();
                 continue;
             }

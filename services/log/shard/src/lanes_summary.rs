@@ -1,16 +1,17 @@
-//! Tracks the next offsets and totals of a shard's lanes while the shard is opened, without scanning the index at each
+//! Tracks the totals of a shard's lanes while the shard is opened, without scanning the index at each
 //! checkpoint. A compacted log can have millions of checkpoints.
 
 use std::collections::BTreeMap;
 
+use meridian_storage::FrameKind;
 use meridian_storage::index::{FrameIndexUpdate, LaneState, SkippedDataTotals};
-use meridian_storage::{DroppedFrameRun, FrameKind};
 use meridian_types::{Lane, Offset, Partition, StreamId};
 
 use crate::ShardTotals;
 
 #[derive(Default)]
 pub(crate) struct ShardLanesSummary {
+    /// The ends of the lanes in the index, before any frame is replayed.
     pub next_offsets: BTreeMap<(StreamId, Partition), Offset>,
     pub totals: ShardTotals,
 }
@@ -26,17 +27,12 @@ impl ShardLanesSummary {
         for header in
             frames.iter().map(|frame| &frame.header).filter(|header| header.kind == FrameKind::Events)
         {
-            self.next_offsets.insert((header.stream, header.partition), header.next_offset());
             self.totals.event_count += u64::from(header.event_count);
             self.totals.payload_bytes += u64::from(header.original().payload_len);
         }
     }
 
-    pub fn add_checkpoint(&mut self, run: &DroppedFrameRun, skipped: SkippedDataTotals) {
-        for (stream, partition, dropped) in run.lanes() {
-            let next_offset = self.next_offsets.entry((stream, partition)).or_default();
-            *next_offset = dropped.end_offset.max(*next_offset);
-        }
+    pub fn add_checkpoint(&mut self, skipped: SkippedDataTotals) {
         self.totals.event_count += skipped.skipped_events;
         self.totals.payload_bytes += skipped.skipped_bytes;
     }

@@ -182,6 +182,13 @@ impl Replica {
         Ok(())
     }
 
+    /// Restores a checkpoint from the volume. The index must have applied it, and all earlier frames.
+    pub(crate) fn replay_checkpoint(&mut self, run: &DroppedFrameRun) {
+        self.log.mark_applied(self.log_positions.appended_seq);
+        self.advance_log_past(run);
+        self.restore_promise_from_log();
+    }
+
     /// Raises the promised epoch to the epoch of the log's last frame, in case damage destroyed the record of the
     /// election promise. A replica accepts a frame only after promising its epoch, so this promise must have been made.
     fn restore_promise_from_log(&mut self) {
@@ -590,10 +597,22 @@ impl Replica {
     /// Advances the log past a run of committed frames that the sending node had already deleted. The checkpoint that
     /// replaces the run must already be stored on this node.
     fn skip_dropped_frames(&mut self, run: &DroppedFrameRun, out: &mut Vec<ReplicaEffect>) {
-        let run_end = run.end();
-        if !self.are_all_frames_applied() || run_end.seq <= self.log_positions.applied_seq {
+        let seq = run.last_seq();
+        if !self.are_all_frames_applied() || seq <= self.log_positions.applied_seq {
             return;
         }
+        self.advance_log_past(run);
+        if let ReplicaRole::Follower(follower) = &mut self.role {
+            follower.advance_matched_seq(seq);
+        }
+        self.prompt_learners_to_probe_again(out);
+        self.report_flushed_seq(false, out);
+        self.clear_doubt_if_caught_up(out);
+        self.commit_and_apply(out);
+    }
+
+    fn advance_log_past(&mut self, run: &DroppedFrameRun) {
+        let run_end = run.end();
         let lane_end_offsets =
             run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end_offset));
         let point = LogPoint { seq: run_end.seq, epoch: run_end.log_epoch, chain_hash: run_end.chain_hash };
@@ -605,13 +624,6 @@ impl Replica {
             committed_seq: self.log_positions.committed_seq.max(seq),
             applied_seq: seq,
         };
-        if let ReplicaRole::Follower(follower) = &mut self.role {
-            follower.advance_matched_seq(seq);
-        }
-        self.prompt_learners_to_probe_again(out);
-        self.report_flushed_seq(false, out);
-        self.clear_doubt_if_caught_up(out);
-        self.commit_and_apply(out);
     }
 
     /// Restores the commit position from the last applied seq recorded in the volume. This is safe because every

@@ -115,7 +115,7 @@ impl InvoiceLineKey {
             ChargeItem::Usage(meter, region) => {
                 let (initial, name_tail) = meter.as_str().split_at(1);
                 let region_suffix = region.as_ref().map(|region| format!(" in {region}")).unwrap_or_default();
-                format!("{}{name_tail}{region_suffix}", initial.to_uppercase())
+                format!("{}{}{region_suffix}", initial.to_uppercase(), name_tail.replace('_', " "))
             }
             ChargeItem::MinimumShortfall => "Monthly minimum".to_owned(),
             ChargeItem::CommitmentShortfall(name) => format!("Commitment: {name}"),

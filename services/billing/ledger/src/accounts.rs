@@ -20,7 +20,8 @@ use crate::events::{
 use crate::id_map::IdMap;
 use crate::posting::{FrameUsageCollector, sum_rows_by_key};
 use crate::sums::{
-    CounterMeter, GaugeChanges, GaugeMeter, UsageSums, saturating_to_i128, sorted_list_entry_or_default,
+    CounterMeter, GaugeChanges, GaugeMeter, GaugeValues, UsageSums, saturating_to_i128,
+    sorted_list_entry_or_default,
 };
 use crate::time::{MAX_CLOCK_JUMP_MS, SECOND_MS, UsageWindowSchedule, add_ms};
 
@@ -30,7 +31,7 @@ const MAX_LISTED_ADJUSTMENTS_PER_MONTH: usize = 10_000;
 #[derive(Clone, Debug, Default, PartialEq)]
 struct TenantAccount {
     /// The tenant's current stored bytes and stream count, indexed by [`GaugeMeter`].
-    current_gauge_values: [i128; 2],
+    current_gauge_values: GaugeValues,
     /// The usage sums for each day that had activity. For an archived month, holds only the usage that arrived after
     /// archiving.
     daily_sums: Vec<(Day, UsageSums)>,
@@ -44,7 +45,7 @@ struct ArchivedMonth {
     month: Month,
     /// The month's net change in stored bytes and stream count, indexed by [`GaugeMeter`]. It spares a query for a
     /// later month from loading this month's `daily_sums`.
-    net_gauge_changes: [i128; 2],
+    net_gauge_changes: GaugeValues,
     daily_sums: Archived<Vec<(Day, UsageSums)>>,
 }
 
@@ -240,7 +241,7 @@ impl RegionUsageAccounts {
         }
     }
 
-    fn apply_gauge_changes(&mut self, tenant: TenantId, change_time: Timestamp, changes: [i128; 2]) {
+    fn apply_gauge_changes(&mut self, tenant: TenantId, change_time: Timestamp, changes: GaugeValues) {
         let sums = UsageSums {
             gauge_changes: changes.map(|change| GaugeChanges::new(change, change_time)),
             ..UsageSums::default()
@@ -341,7 +342,7 @@ impl RegionUsageAccounts {
     fn for_each_unsealed_interval(&self, end: Timestamp, emit: &mut dyn FnMut(IntervalUsage)) {
         let Some(mut span_start) = self.first_open_window() else { return };
         let window_grid = self.window_schedule.unwrap_or_default();
-        let mut tenant_levels: BTreeMap<TenantId, [i128; 2]> =
+        let mut tenant_levels: BTreeMap<TenantId, GaugeValues> =
             self.tenants.iter().map(|(tenant, account)| (*tenant, account.current_gauge_values)).collect();
         for (tenant, sums) in self.open_windows.values().flatten() {
             let levels = tenant_levels.entry(*tenant).or_default();
@@ -401,7 +402,7 @@ impl RegionUsageAccounts {
         tenant: TenantId,
         month: Month,
         horizon: Timestamp,
-    ) -> Option<[[UsageQuantity; 31]; 6]> {
+    ) -> Option<[[UsageQuantity; 31]; Meter::ALL.len()]> {
         let account = self.tenants.get(&tenant)?.with_month_loaded(month);
         let later_days =
             &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
@@ -413,7 +414,7 @@ impl RegionUsageAccounts {
                 .for_each(|(level, changes)| *level -= changes.net_change);
         }
         let (mut daily_quantities, mut later_days, empty_sums) =
-            ([[0; 31]; 6], later_days.iter().peekable(), UsageSums::default());
+            ([[0; 31]; Meter::ALL.len()], later_days.iter().peekable(), UsageSums::default());
         for day in month.days() {
             let day_sums =
                 later_days.next_if(|(next, _)| *next == day).map_or(&empty_sums, |(_, day_sums)| day_sums);
@@ -425,10 +426,12 @@ impl RegionUsageAccounts {
     }
 
     pub fn stored_bytes(&self, tenant: TenantId) -> u64 {
-        let stored_bytes = self
-            .tenants
-            .get(&tenant)
-            .map_or(0, |account| account.current_gauge_values[GaugeMeter::Storage as usize]);
+        let stored_bytes = self.tenants.get(&tenant).map_or(0, |account| {
+            GaugeMeter::STORED_BYTES
+                .into_iter()
+                .map(|gauge| account.current_gauge_values[gauge as usize])
+                .sum::<i128>()
+        });
         u64::try_from(stored_bytes).unwrap_or(u64::MAX)
     }
 

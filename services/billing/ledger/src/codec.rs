@@ -213,7 +213,7 @@ persist_newtype!(Boot, Incarnation, NodeId, Offset, Partition, RegionId, Seq, Sh
 persist_newtype!(Timestamp);
 persist_struct!(Origin { region, incarnation });
 persist_struct!(ShardId { origin, no });
-persist_enum!(Meter { Ingress = 0, Egress = 1, Transfer = 2, Storage = 3, Streams = 4, Requests = 5 });
+persist_enum!(Meter { Ingress = 0, Egress = 1, Transfer = 2, Storage = 3, Streams = 4, Requests = 5, TieredStorage = 6 });
 
 /// Implements [`Persist`] for protobuf messages. The number after each type estimates its heap bytes per encoded byte.
 macro_rules! persist_messages {

@@ -73,6 +73,8 @@ pub enum UsageSource {
         /// The end offset, exclusive.
         end_offset: Offset,
     },
+    /// A gap in a lane was filled from another region.
+    GapFill { origin: Origin, partition: Partition },
     /// Usage of the storage or streams meter that accrued over `seconds`, in the windows that this usage frame seals.
     SealedAccrual { seconds: u64 },
     /// Usage of the storage or streams meter that has accrued for `seconds` in usage windows that are not yet sealed.
@@ -96,6 +98,9 @@ impl UsageSource {
                     "partition {partition} of {region}, offsets {} to {last_offset}",
                     first_offset.0.min(last_offset)
                 )
+            }
+            Self::GapFill { origin, partition } => {
+                format!("partition {partition} of {}, a filled gap", facts.region_display_name(origin.region))
             }
             Self::SealedAccrual { seconds } => format!("stored for {seconds} s"),
             Self::UnsealedAccrual { seconds } => format!("stored for {seconds} s, not sealed yet"),

@@ -1,6 +1,8 @@
 //! Tracks the metered usage of one lane in one region: the lane's end offset, appended bytes and stored bytes, as its
 //! shard reported them.
 
+use std::cmp::Ordering;
+
 use meridian_types::{Incarnation, Offset, Seq, ShardNo, Timestamp};
 use meridian_wire::v1;
 
@@ -26,11 +28,16 @@ pub(crate) struct LaneReadingState {
     pub end_offset_samples: [(Offset, Timestamp); 2],
     /// Whether `appended_bytes` may be an estimate, because the lane skipped frames that were already deleted.
     pub is_appended_bytes_estimated: bool,
-    pub stored_bytes: u64,
+    /// The bytes on the nodes, and the bytes that are only in the bucket.
+    pub stored_bytes: [u64; 2],
     /// When `stored_bytes` last changed. A later change is never dated before this time, which keeps the lane's stored
     /// bytes from being negative at any point in its history.
     pub stored_bytes_changed_at: Timestamp,
     scan_version: UsageScanVersion,
+    /// The highest tier version among the readings of `scan_version`.
+    tier_version: u64,
+    /// Total bytes copied from other regions to fill gaps.
+    filled_bytes: u64,
 }
 
 impl LaneReadingState {
@@ -39,18 +46,31 @@ impl LaneReadingState {
         &mut self,
         reading: &v1::LaneReading,
         scan_version: UsageScanVersion,
-    ) -> u64 {
-        let latest_version = self.scan_version;
-        self.scan_version = latest_version.max(scan_version);
-        if scan_version < latest_version {
-            self.stored_bytes
-        } else if scan_version == latest_version && reading.bytes <= self.appended_bytes {
-            // Without new frames, a lane's stored bytes can only shrink. A reading with more bytes therefore comes
-            // from an earlier scan and is ignored.
-            self.stored_bytes.min(reading.kept_bytes)
-        } else {
-            reading.kept_bytes
+    ) -> [u64; 2] {
+        if scan_version < self.scan_version {
+            return self.stored_bytes;
         }
+        if scan_version > self.scan_version || reading.bytes > self.appended_bytes {
+            (self.scan_version, self.tier_version) = (scan_version, reading.tier_version);
+            return [reading.kept_bytes, reading.tiered_bytes];
+        }
+        // Without new frames, the local bytes can only shrink. Without a change to the tier, the tiered bytes can only
+        // grow, through eviction. Other values come from an earlier scan and are ignored.
+        let [local_bytes, tiered_bytes] = self.stored_bytes;
+        let tiered_bytes = match reading.tier_version.cmp(&self.tier_version) {
+            Ordering::Less => tiered_bytes,
+            Ordering::Equal => tiered_bytes.max(reading.tiered_bytes),
+            Ordering::Greater => reading.tiered_bytes,
+        };
+        self.tier_version = self.tier_version.max(reading.tier_version);
+        [local_bytes.min(reading.kept_bytes), tiered_bytes]
+    }
+
+    /// Advances the total of filled bytes to `reading`, and returns its growth.
+    pub fn advance_filled_bytes(&mut self, reading: &v1::LaneReading) -> u64 {
+        let new_bytes = reading.filled_bytes.saturating_sub(self.filled_bytes);
+        self.filled_bytes += new_bytes;
+        new_bytes
     }
 
     /// Advances the lane's end offset and byte total to `reading`. Returns `(new_bytes, unfetched_bytes)`: the growth
@@ -84,4 +104,6 @@ persist_struct!(LaneReadingState {
     stored_bytes,
     stored_bytes_changed_at,
     scan_version,
+    tier_version,
+    filled_bytes,
 });

@@ -296,7 +296,7 @@ impl Ledger {
         daily_usage_rows
     }
 
-    /// Returns the bytes that `region` stores for a tenant, according to its latest readings.
+    /// Returns the bytes that `region` stores for a tenant, including tiered bytes, according to its latest readings.
     pub fn stored_bytes(&self, tenant: TenantId, region: RegionId) -> u64 {
         self.regions.get(&region).map_or(0, |region| region.accounts.stored_bytes(tenant))
     }

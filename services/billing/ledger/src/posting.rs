@@ -8,7 +8,7 @@ use meridian_types::{StreamId, TenantId, Timestamp};
 use crate::events::{
     AdjustmentReason, LedgerEvent, LedgerWatcher, UsageAdded, UsageFramePosition, UsageSource,
 };
-use crate::sums::{CounterMeter, GaugeMeter};
+use crate::sums::{CounterMeter, GaugeMeter, GaugeValues};
 use crate::time::{MAX_CLOCK_JUMP_MS, add_ms};
 
 /// The times at which a frame's usage is recorded.
@@ -34,7 +34,7 @@ pub(crate) struct FrameUsageCollector<'a, 'w> {
     /// The day that contains the frame's usage window.
     pub day: Day,
     pub counter_totals: Vec<(TenantId, [UsageQuantity; 4])>,
-    pub gauge_changes: Vec<((TenantId, Timestamp), [i128; 2])>,
+    pub gauge_changes: Vec<((TenantId, Timestamp), GaugeValues)>,
     pub watcher: &'a mut LedgerWatcher<'w>,
 }
 

@@ -85,7 +85,7 @@ struct UsageQuery<'a> {
     request: &'a v1::GetUsageRequest,
     group_by: Vec<GroupByDimension>,
     is_tenant_day_visible: &'a dyn Fn(TenantId, Day) -> bool,
-    quantities_by_group: BTreeMap<Vec<String>, [UsageQuantity; 6]>,
+    quantities_by_group: BTreeMap<Vec<String>, [UsageQuantity; Meter::ALL.len()]>,
 }
 
 fn matches_filter(filter: &str, name: &str) -> bool {
@@ -276,7 +276,7 @@ impl Ledger {
         let mut remaining_rows = query.quantities_by_group.into_iter().skip_while(|(keys, _)| {
             !requested_page_token.is_empty() && encode_page_token(keys).as_str() <= requested_page_token
         });
-        let to_usage_row = |(keys, sums): (Vec<String>, [UsageQuantity; 6])| {
+        let to_usage_row = |(keys, sums): (Vec<String>, [UsageQuantity; Meter::ALL.len()])| {
             let nonzero_meters = Meter::ALL.into_iter().zip(sums).filter(|(_, quantity)| *quantity > 0);
             v1::UsageRow {
                 keys,

@@ -19,7 +19,7 @@ use crate::ledger::Ledger;
 
 const MAGIC: &[u8] = b"MERLEDGR";
 /// The version of the snapshot and its archive. Increment it when the encoding or the effect of a frame changes.
-pub const SNAPSHOT_FORMAT_VERSION: u32 = 1;
+pub const SNAPSHOT_FORMAT_VERSION: u32 = 2;
 
 /// The reason that a snapshot cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

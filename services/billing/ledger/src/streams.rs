@@ -43,7 +43,8 @@ struct PrincipalUsage {
 struct StreamMonthUsage {
     ingress_bytes: UsageQuantity,
     transfer_bytes: UsageQuantity,
-    storage_changes: GaugeChanges,
+    /// In the order of [`GaugeMeter::STORED_BYTES`].
+    storage_changes: [GaugeChanges; 2],
     usage_by_principal: Vec<(Option<Arc<str>>, PrincipalUsage)>,
 }
 
@@ -51,7 +52,10 @@ impl StreamMonthUsage {
     fn add(&mut self, other: &Self) {
         self.ingress_bytes += other.ingress_bytes;
         self.transfer_bytes += other.transfer_bytes;
-        self.storage_changes.add(other.storage_changes);
+        self.storage_changes
+            .iter_mut()
+            .zip(other.storage_changes)
+            .for_each(|(sum, changes)| sum.add(changes));
         for (name, usage) in &other.usage_by_principal {
             let sum = sorted_list_entry_or_default(&mut self.usage_by_principal, name.clone());
             sum.ingress_bytes += usage.ingress_bytes;
@@ -81,22 +85,26 @@ impl StreamUsage {
         &mut self,
         tenant: TenantId,
         lane: (Origin, Partition),
-        stored_bytes: u64,
+        stored_bytes: [u64; 2],
         change_time: Timestamp,
         posting: &mut FrameUsageCollector<'_, '_>,
     ) {
         let lane_marks = sorted_list_entry_or_default(&mut self.lanes, lane);
-        let change_bytes = i128::from(stored_bytes) - i128::from(lane_marks.stored_bytes);
-        if change_bytes != 0 {
+        for (index, gauge) in GaugeMeter::STORED_BYTES.into_iter().enumerate() {
+            let change_bytes = i128::from(stored_bytes[index]) - i128::from(lane_marks.stored_bytes[index]);
+            if change_bytes == 0 {
+                continue;
+            }
             let change_time = posting
                 .effective_time(change_time)
                 .max(lane_marks.stored_bytes_changed_at)
                 .max(self.created_at.unwrap_or_default());
-            (lane_marks.stored_bytes, lane_marks.stored_bytes_changed_at) = (stored_bytes, change_time);
-            sorted_list_entry_or_default(&mut self.usage_by_month, Month::of(change_time))
-                .storage_changes
+            (lane_marks.stored_bytes[index], lane_marks.stored_bytes_changed_at) =
+                (stored_bytes[index], change_time);
+            sorted_list_entry_or_default(&mut self.usage_by_month, Month::of(change_time)).storage_changes
+                [index]
                 .add(GaugeChanges::new(change_bytes, change_time));
-            posting.add_gauge_change(tenant, GaugeMeter::Storage, change_bytes, change_time);
+            posting.add_gauge_change(tenant, gauge, change_bytes, change_time);
         }
     }
 
@@ -218,7 +226,7 @@ impl UsageByStream {
         })
     }
 
-    /// Applies a lane reading. Returns the ingress or transfer bytes that it adds.
+    /// Applies a lane reading. Returns the bytes that it adds to the log, which are ingress or transfer.
     pub fn apply_reading(
         &mut self,
         scan: ShardUsageScan,
@@ -240,6 +248,7 @@ impl UsageByStream {
         let stored_bytes = lane_marks.stored_bytes_after_reading(reading, scan.scan_version);
         let (new_bytes, unfetched_bytes) =
             lane_marks.advance_to_reading(reading, posting.recording_times.gauge_change_at);
+        let filled_bytes = lane_marks.advance_filled_bytes(reading);
         if stream.deleted_at.is_none() {
             stream.set_stored_bytes(
                 key.0,
@@ -250,7 +259,20 @@ impl UsageByStream {
             );
         }
         stream.ingress_comparison.predates_metering |= reading.predates;
-        if new_bytes == 0 || (is_new_lane && scan.is_first_scan && reading.predates) {
+        if is_new_lane && scan.is_first_scan && reading.predates {
+            return 0;
+        }
+        if filled_bytes > 0 {
+            sorted_list_entry_or_default(&mut stream.usage_by_month, posting.day.month()).transfer_bytes +=
+                UsageQuantity::from(filled_bytes);
+            posting.add_counter_usage(
+                tenant_and_optional_stream(key),
+                CounterMeter::Transfer,
+                filled_bytes,
+                UsageSource::GapFill { origin, partition },
+            );
+        }
+        if new_bytes == 0 {
             return 0;
         }
 
@@ -308,7 +330,7 @@ impl UsageByStream {
                 // Set the deleted stream's stored bytes to zero now. A new shard leader may not know the stream, and
                 // would then never report that its storage was freed.
                 for lane in stream.lanes.iter().map(|(lane, _)| *lane).collect::<Vec<_>>() {
-                    stream.set_stored_bytes(tenant, lane, 0, effective_at, posting);
+                    stream.set_stored_bytes(tenant, lane, [0; 2], effective_at, posting);
                 }
             }
             _ => {}
@@ -431,26 +453,19 @@ impl UsageByStream {
             }
             let months = loaded_months.get(&key.1).unwrap_or(&stream.usage_by_month);
             let later_months = &months[months.partition_point(|(entry_month, _)| *entry_month < month)..];
-            let stored_bytes: i128 =
-                stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
-            let opening_stored_bytes = stored_bytes
-                - later_months
-                    .iter()
-                    .map(|(_, month_usage)| month_usage.storage_changes.net_change)
-                    .sum::<i128>();
             let month_usage = later_months
                 .first()
                 .filter(|(first_month, _)| *first_month == month)
                 .map(|(_, month_usage)| month_usage);
-            emit_row(
-                id,
-                None,
-                Meter::Storage,
-                month_usage
-                    .map(|month_usage| month_usage.storage_changes)
-                    .unwrap_or_default()
-                    .integrate_over_time(opening_stored_bytes, from, until),
-            );
+            for (index, gauge) in GaugeMeter::STORED_BYTES.into_iter().enumerate() {
+                let stored_bytes: i128 =
+                    stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes[index])).sum();
+                let later_change: i128 =
+                    later_months.iter().map(|(_, usage)| usage.storage_changes[index].net_change).sum();
+                let changes = month_usage.map(|usage| usage.storage_changes[index]).unwrap_or_default();
+                let quantity = changes.integrate_over_time(stored_bytes - later_change, from, until);
+                emit_row(id, None, GaugeMeter::METERS[gauge as usize], quantity);
+            }
             let Some(month_usage) = month_usage else { continue };
             emit_row(id, None, Meter::Transfer, month_usage.transfer_bytes);
 

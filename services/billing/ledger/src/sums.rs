@@ -24,11 +24,17 @@ impl CounterMeter {
 pub(crate) enum GaugeMeter {
     Storage,
     Streams,
+    TieredStorage,
 }
+
+/// A value for each gauge, indexed by [`GaugeMeter`].
+pub(crate) type GaugeValues = [i128; GaugeMeter::METERS.len()];
 
 impl GaugeMeter {
     /// The meter of each kind of usage that accrues over time, indexed by `GaugeMeter as usize`.
-    pub const METERS: [Meter; 2] = [Meter::Storage, Meter::Streams];
+    pub const METERS: [Meter; 3] = [Meter::Storage, Meter::Streams, Meter::TieredStorage];
+    /// The gauges of stored bytes. Each byte counts in only one of them.
+    pub const STORED_BYTES: [Self; 2] = [Self::Storage, Self::TieredStorage];
 }
 
 /// Accumulates changes to stored bytes or a stream count, so that the integral over time can be computed without
@@ -82,7 +88,7 @@ pub(crate) struct UsageSums {
     /// overflow in practice.
     pub counter_totals: [UsageQuantity; 4],
     /// Changes in stored bytes and stream count, indexed by [`GaugeMeter`].
-    pub gauge_changes: [GaugeChanges; 2],
+    pub gauge_changes: [GaugeChanges; GaugeMeter::METERS.len()],
 }
 
 persist_struct!(UsageSums { counter_totals, gauge_changes });
@@ -100,12 +106,13 @@ impl UsageSums {
     /// updated to their values at `until`.
     pub fn usage_between(
         &self,
-        levels: &mut [i128; 2],
+        levels: &mut GaugeValues,
         from: Timestamp,
         until: Timestamp,
     ) -> impl Iterator<Item = (Meter, UsageQuantity)> + use<> {
-        let integrals =
-            [0, 1].map(|level| self.gauge_changes[level].integrate_over_time(levels[level], from, until));
+        let integrals: [UsageQuantity; GaugeMeter::METERS.len()] = std::array::from_fn(|level| {
+            self.gauge_changes[level].integrate_over_time(levels[level], from, until)
+        });
         levels.iter_mut().zip(self.gauge_changes).for_each(|(level, changes)| *level += changes.net_change);
         CounterMeter::METERS
             .into_iter()

@@ -92,6 +92,11 @@ impl RateCard {
         self.period(day).is_some_and(|period| has_regional_price(&period.prices[meter as usize], region))
     }
 
+    /// Whether any period has a price for `meter`.
+    pub fn has_price_for(&self, meter: Meter) -> bool {
+        self.periods.iter().any(|period| !period.prices[meter as usize].is_empty())
+    }
+
     /// Returns the regions that have their own price in any period.
     pub fn regions(&self) -> BTreeSet<&str> {
         let prices = self.periods.iter().flat_map(|period| &period.prices);

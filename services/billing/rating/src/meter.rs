@@ -17,11 +17,13 @@ pub enum Meter {
     Egress,
     /// Bytes that a region fetched from another.
     Transfer,
-    /// Stored bytes in a region, multiplied by seconds.
+    /// Bytes that a region stores on its nodes, multiplied by seconds.
     Storage,
     /// Stream-seconds: the number of streams in a region, multiplied by how long they exist.
     Streams,
     Requests,
+    /// Bytes that a region retains only in its bucket, multiplied by seconds.
+    TieredStorage,
 }
 
 /// An unknown meter name.
@@ -31,8 +33,15 @@ pub struct UnknownMeterError(String);
 
 impl Meter {
     /// All meters in display order, indexed by `meter as usize`.
-    pub const ALL: [Self; 6] =
-        [Self::Ingress, Self::Egress, Self::Transfer, Self::Storage, Self::Streams, Self::Requests];
+    pub const ALL: [Self; 7] = [
+        Self::Ingress,
+        Self::Egress,
+        Self::Transfer,
+        Self::Storage,
+        Self::Streams,
+        Self::Requests,
+        Self::TieredStorage,
+    ];
 
     /// Returns the name used in files, commands and the API.
     pub const fn as_str(self) -> &'static str {
@@ -41,6 +50,7 @@ impl Meter {
             Self::Egress => "egress",
             Self::Transfer => "transfer",
             Self::Storage => "storage",
+            Self::TieredStorage => "tiered_storage",
             Self::Streams => "streams",
             Self::Requests => "requests",
         }
@@ -50,7 +60,7 @@ impl Meter {
     pub const fn unit_name(self) -> &'static str {
         match self {
             Self::Ingress | Self::Egress | Self::Transfer => "bytes",
-            Self::Storage => "byte-seconds",
+            Self::Storage | Self::TieredStorage => "byte-seconds",
             Self::Streams => "stream-seconds",
             Self::Requests => "requests",
         }
@@ -60,7 +70,9 @@ impl Meter {
     pub fn format_human(self, quantity: UsageQuantity) -> String {
         match self {
             Self::Ingress | Self::Egress | Self::Transfer => format_bytes(quantity),
-            Self::Storage => format!("{}-hours", format_bytes(quantity.div_ceil(3_600))),
+            Self::Storage | Self::TieredStorage => {
+                format!("{}-hours", format_bytes(quantity.div_ceil(3_600)))
+            }
             Self::Streams if (1..180).contains(&quantity) => "<0.1 stream-hours".to_owned(),
             Self::Streams => format!("{} stream-hours", format_with_one_decimal(quantity, 3_600)),
             Self::Requests => quantity.to_string(),

@@ -71,12 +71,12 @@ impl PricingUnit {
         let (definitions, name, time_unit): (&[UnitNameAndSize], _, _) = match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => (&BYTE_UNITS, text, None),
             Meter::Requests => (&REQUEST_UNITS, text, None),
-            Meter::Storage | Meter::Streams => {
+            Meter::Storage | Meter::TieredStorage | Meter::Streams => {
                 let (name, time_unit) = text.split_once('-')?;
                 let time_unit = TimeUnit::ALL
                     .into_iter()
                     .find(|candidate| candidate.as_str() == strip_plural_suffix(time_unit))?;
-                (if meter == Meter::Storage { &BYTE_UNITS } else { &STREAM_UNITS }, name, Some(time_unit))
+                (if meter == Meter::Streams { &STREAM_UNITS } else { &BYTE_UNITS }, name, Some(time_unit))
             }
         };
         let definition = definitions
@@ -89,7 +89,9 @@ impl PricingUnit {
     pub fn default_for(meter: Meter) -> Self {
         match meter {
             Meter::Ingress | Meter::Egress | Meter::Transfer => Self { name_and_size: GIB, time_unit: None },
-            Meter::Storage => Self { name_and_size: GIB, time_unit: Some(TimeUnit::Month) },
+            Meter::Storage | Meter::TieredStorage => {
+                Self { name_and_size: GIB, time_unit: Some(TimeUnit::Month) }
+            }
             Meter::Streams => Self { name_and_size: STREAM_UNITS[0], time_unit: Some(TimeUnit::Hour) },
             Meter::Requests => Self { name_and_size: REQUEST_UNITS[0], time_unit: None },
         }
@@ -101,7 +103,9 @@ impl PricingUnit {
             Meter::Ingress | Meter::Egress | Meter::Transfer => {
                 "B, kB, MB, GB, TB, PB, KiB, MiB, GiB, TiB or PiB"
             }
-            Meter::Storage => "a size and a time, such as GiB-hour, GB-day or TiB-month",
+            Meter::Storage | Meter::TieredStorage => {
+                "a size and a time, such as GiB-hour, GB-day or TiB-month"
+            }
             Meter::Streams => "stream-hour, stream-day or stream-month",
             Meter::Requests => "requests, thousand requests, million requests or billion requests",
         }

@@ -25,6 +25,8 @@ pub(crate) struct SinkConfig {
     /// Records older than this time are skipped.
     pub export_since: Timestamp,
     pub meters: Vec<Meter>,
+    /// Whether the configuration has no `meters` key.
+    pub has_default_meters: bool,
     pub secret: Option<SecretSource>,
     pub tls: TlsFiles,
     pub destination: SinkDestination,
@@ -156,7 +158,7 @@ impl SinkConfig {
             let day_text = value.as_datetime().map(ToString::to_string).or(value.as_str().map(str::to_owned));
             day_text?.parse().ok().map(Day::start)
         })?;
-        let meters = reader.take_value(
+        let meters: Option<Vec<Meter>> = reader.take_value(
             "meters",
             &format!("a list of meters from {}", listed(Meter::ALL)),
             |value| value.as_array()?.iter().map(|meter| meter.as_str()?.parse().ok()).collect(),
@@ -176,8 +178,18 @@ impl SinkConfig {
         {
             return Err("a secret is required: set secret_file or secret_variable".to_owned());
         }
+        let has_default_meters = meters.is_none();
         let (export_since, meters) = (export_since.unwrap_or_default(), meters.unwrap_or(Meter::ALL.into()));
-        Ok(Self { name: name.to_owned(), kind, export_since, meters, secret, tls, destination })
+        Ok(Self {
+            name: name.to_owned(),
+            kind,
+            export_since,
+            meters,
+            has_default_meters,
+            secret,
+            tls,
+            destination,
+        })
     }
 }
 

@@ -138,12 +138,19 @@ fn meter_quantity(row: &v1::UsageRow, meter: Meter) -> &str {
     row.counted.get(meter.as_str()).map_or("0", String::as_str)
 }
 
+/// Returns the meters to print. Tiered storage is omitted if no row uses it.
+fn shown_meters(usage: &v1::GetUsageResponse) -> Vec<Meter> {
+    let is_used = |meter: Meter| usage.rows.iter().any(|row| row.counted.contains_key(meter.as_str()));
+    Meter::ALL.into_iter().filter(|&meter| meter != Meter::TieredStorage || is_used(meter)).collect()
+}
+
 fn render_usage(dimensions: &[&str], usage: &v1::GetUsageResponse) -> TextPage {
-    let meter_columns = Meter::ALL.map(|meter| Number(meter.as_str()));
+    let meters = shown_meters(usage);
+    let meter_columns = meters.iter().map(|&meter| Number(meter.as_str()));
     let columns: Vec<Column<'_>> = dimensions.iter().copied().map(Text).chain(meter_columns).collect();
     let rows = usage.rows.iter().map(|row| {
         let quantities =
-            Meter::ALL.map(|meter| text::format_quantity(meter.as_str(), meter_quantity(row, meter)));
+            meters.iter().map(|&meter| text::format_quantity(meter.as_str(), meter_quantity(row, meter)));
         row.keys.iter().cloned().chain(quantities).collect()
     });
     let mut page = table::table_page(&columns, rows);
@@ -193,9 +200,10 @@ fn provisional_or_final_note(usage: &v1::GetUsageResponse) -> String {
 }
 
 fn usage_to_json(dimensions: &[&str], usage: &v1::GetUsageResponse) -> Value {
+    let meters = shown_meters(usage);
     let rows = usage.rows.iter().map(|row| {
         let dimension_values = dimensions.iter().copied().zip(row.keys.iter().map(String::as_str));
-        let quantities = Meter::ALL.map(|meter| (meter.as_str(), meter_quantity(row, meter)));
+        let quantities = meters.iter().map(|&meter| (meter.as_str(), meter_quantity(row, meter)));
         dimension_values
             .chain(quantities)
             .map(|(name, value)| (name.to_owned(), Value::from(value)))

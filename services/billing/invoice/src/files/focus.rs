@@ -51,7 +51,7 @@ fn average_unit_price(amount: &str, quantity: &str) -> Option<String> {
 fn focus_consumed_unit(meter: Meter) -> &'static str {
     match meter {
         Meter::Ingress | Meter::Egress | Meter::Transfer => "B",
-        Meter::Storage => "B-Seconds",
+        Meter::Storage | Meter::TieredStorage => "B-Seconds",
         Meter::Streams => "Stream-Seconds",
         Meter::Requests => "Requests",
     }

@@ -261,6 +261,17 @@ impl TestCluster {
 
     /// Like `publish_bytes`, but the stream retains `kept_bytes` from now on.
     pub fn publish_and_retain(&mut self, tenant: u32, bytes: u64, kept_bytes: u64) -> &mut Self {
+        self.publish_and_tier(tenant, bytes, kept_bytes, 0)
+    }
+
+    /// Like `publish_and_retain`, with another `tiered_bytes` in the bucket.
+    pub fn publish_and_tier(
+        &mut self,
+        tenant: u32,
+        bytes: u64,
+        kept_bytes: u64,
+        tiered_bytes: u64,
+    ) -> &mut Self {
         self.published_bytes[tenant as usize] += bytes;
         let (stream, bytes) = (u64::from(tenant) * 10, self.published_bytes[tenant as usize]);
         let readings = v1::ShardReadings {
@@ -276,6 +287,7 @@ impl TestCluster {
                 end: bytes,
                 bytes,
                 kept_bytes,
+                tiered_bytes,
                 ..Default::default()
             }],
             ..Default::default()

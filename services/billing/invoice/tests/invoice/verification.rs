@@ -147,6 +147,18 @@ fn each_line_is_the_sum_of_its_frames() {
 }
 
 #[test]
+fn bills_and_explains_tiered_storage_at_its_own_price() {
+    let prices = [("storage", 31), ("tiered_storage", 3)].map(|(meter, price)| {
+        format!("[[period.price]]\nmeter = \"{meter}\"\nunit = \"kB-day\"\nprice = {price}\n")
+    });
+    let mut cluster = TestCluster::new(&format!("{ONE_CENT_RATE_CARD}{}", prices.concat()));
+    cluster.advance_to("01-22").publish_and_tier(SHOP_TENANT_ID, 5_000, 1_000, 4_000);
+    let invoice = cluster.advance_to("02-01").seal_invoice(1, "01");
+    assert_eq!(line_summaries(&invoice)[1..], ["Storage 310.00", "Tiered storage 120.00"]);
+    assert_eq!(explain_line(&cluster, &invoice, 3, 0, "").counted, (4_000_u64 * 10 * 86_400).to_string());
+}
+
+#[test]
 fn explains_storage_of_month_sealed_early() {
     let mut cluster = TestCluster::new(&format!(
         "{ONE_CENT_RATE_CARD}[[period.price]]\nmeter = \"storage\"\nunit = \"kB-month\"\nprice = 31"

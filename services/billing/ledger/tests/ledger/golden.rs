@@ -62,7 +62,7 @@ fn frame_encoding_is_stable() {
         assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), expected_hex);
         ledger.write_value(US, &bytes);
     }
-    assert_eq!(Meter::ALL.map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [0, 4, 0, 5, 0, 5]);
+    assert_eq!(Meter::ALL.map(|meter| ledger.month_total(US, meter, MARCH_START_MS)), [0, 4, 0, 5, 0, 5, 0]);
     assert_eq!(
         (ledger.inner.billing_history().tenant_name(SHOP_TENANT), ledger.inner.watermark(US.region).0),
         (Some("shop"), MARCH_START_MS + HOUR_MS)

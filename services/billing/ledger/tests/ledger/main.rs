@@ -11,4 +11,5 @@ mod regions;
 mod sim_cluster;
 mod simulation;
 mod snapshots;
+mod tiered;
 mod usage;

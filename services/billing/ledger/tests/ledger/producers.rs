@@ -100,6 +100,9 @@ fn large_reports_are_split_and_sent_less_often() {
     let large_lane_reading = |number| v1::LaneReading {
         unfetched_from: large_value,
         unfetched_to: large_value,
+        tiered_bytes: large_value,
+        filled_bytes: large_value,
+        tier_version: large_value,
         ..lane_reading(large_value + number, large_value, large_value, large_value)
     };
     let frames = unwrap_frames(reader.scan(now, Seq(1), (0..6_000).map(large_lane_reading)));

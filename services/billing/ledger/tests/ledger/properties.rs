@@ -47,12 +47,15 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
                     ..report(numbers[1], at_ms[2], &rows)
                 })
             });
-    let lane = (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 5)).prop_map(
+    let lane = (0..3_u64, 0..2_u32, any::<bool>(), vec(any_number(), 8)).prop_map(
         |(stream, partition, predates, numbers)| v1::LaneReading {
             partition,
             predates,
             unfetched_from: numbers[3],
             unfetched_to: numbers[4],
+            tiered_bytes: numbers[5],
+            filled_bytes: numbers[6],
+            tier_version: numbers[7],
             ..lane_reading(stream, numbers[0], numbers[1], numbers[2])
         },
     );

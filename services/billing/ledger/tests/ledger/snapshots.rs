@@ -52,7 +52,12 @@ pub fn months_from_march(count: usize) -> impl Iterator<Item = Month> {
 fn write_usage(ledger: &mut TestLedger, number: u64, at_ms: u64) {
     let rows = [v1::CountedRow { principal: 1, requests: 3, ..usage_row(1, 100, 7) }, usage_row(2, 0, 9)];
     let counts = v1::NodeCounts { principals: vec!["ann".into()], ..report(number, at_ms, &rows) };
-    let lanes = [lane_reading(1, number, 100 * number, 10 + number % 7)];
+    let lanes = [v1::LaneReading {
+        tiered_bytes: 20 + number % 3,
+        filled_bytes: number,
+        tier_version: number,
+        ..lane_reading(1, number, 100 * number, 10 + number % 7)
+    }];
     ledger.write(
         US,
         [Frame::Counts(counts), readings_frame(US, at_ms, &lanes), readings_frame(EU, at_ms, &lanes)],
@@ -109,15 +114,27 @@ fn sample_files() -> (Vec<u8>, Vec<u8>) {
 
 /// The fixture has two lines: the snapshot and the archive. `MERIDIAN_GOLDEN=write` rewrites it.
 #[test]
-fn format_1_matches_fixture() {
+fn format_2_matches_fixture() {
     let to_hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let (snapshot, archive) = sample_files();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ledger/snapshot-1.hex");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ledger/snapshot-2.hex");
     let text = format!("{}\n{}\n", to_hex(&snapshot), to_hex(&archive));
     if std::env::var_os("MERIDIAN_GOLDEN").is_some_and(|value| value == "write") {
         std::fs::write(path, &text).unwrap();
     }
     assert_eq!(text, std::fs::read_to_string(path).unwrap(), "increment SNAPSHOT_FORMAT_VERSION");
+}
+
+/// A node uses no snapshot of another release, and builds its ledger from the frames instead.
+#[test]
+fn format_1_is_not_mistaken_for_the_current_format() {
+    let hex = include_str!("snapshot-1.hex").lines().next().unwrap();
+    let snapshot: Vec<u8> =
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+    assert_eq!(
+        Ledger::from_snapshot(&snapshot, SOURCE, &archive_of(&[])).err(),
+        Some(SnapshotError::UnsupportedFormat(1))
+    );
 }
 
 #[test]
@@ -160,7 +177,7 @@ fn rejects_corrupt_and_foreign_snapshots() {
         assert!(restore(&changed, SOURCE, &archive).is_some(), "byte {index}");
         assert_eq!(restore(&snapshot[..index], SOURCE, &archive), Some(SnapshotError::Corrupt));
     }
-    assert_eq!(restore(b"MERLEDGR\x02\0\0\0", SOURCE, &archive), Some(SnapshotError::UnsupportedFormat(2)));
+    assert_eq!(restore(b"MERLEDGR\x03\0\0\0", SOURCE, &archive), Some(SnapshotError::UnsupportedFormat(3)));
     assert_eq!(
         restore(&snapshot, "another cluster", &archive),
         Some(SnapshotError::DifferentStreamOrRelease(SOURCE.into()))

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use meridian_metadata::catalog::{BillingChange, Catalog, RateCardRow, check_name};
-use meridian_rating::RateCard;
-use meridian_types::listed;
+use meridian_rating::{Meter, RateCard};
+use meridian_types::{FeatureLevel, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::proposals::{retry_on_conflict, retryable_error};
@@ -63,6 +63,10 @@ impl BillingManager {
         check_name("a rate card", &name)?;
         let parsed_card =
             RateCard::parse(&text).map_err(|error| rate_card_error(Reason::BadRateCard, &name, error))?;
+        // Nodes of earlier releases cannot parse this price.
+        if parsed_card.has_price_for(Meter::TieredStorage) {
+            self.gateway().require_feature_level(FeatureLevel::V0_4).await?;
+        }
         if !allow_unknown_regions {
             reject_unknown_regions(&name, &parsed_card, &self.catalog().state())?;
         }

@@ -14,5 +14,6 @@ mod pending_reports;
 mod readings;
 mod replay;
 pub mod tasks;
+mod tiered_bytes;
 mod usage_writer;
 pub(crate) mod writing;

@@ -5,6 +5,7 @@
 //! A late scan therefore loses no usage, and the next leader reports any usage that this node has not reported.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use bytes::Bytes;
 use meridian_ledger::ShardUsageScanner;
@@ -12,16 +13,18 @@ use meridian_metadata::catalog::Catalog;
 use meridian_shard::{LogReader as IndexReader, ReadError};
 use meridian_storage::index::LaneState;
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Lane, LeaderEpoch, Seq, ShardId, Timestamp};
+use meridian_types::{Lane, LeaderEpoch, Offset, RegionId, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::v1;
 use tokio_util::sync::CancellationToken;
 
 use crate::usage::meter::UsageMeteringService;
+use crate::usage::tiered_bytes::bytes_only_in_tier;
 use crate::usage::writing::{MeteringContext, encode_usage_frames, frames_for_next_batch};
 
 /// The metering state of a shard during one leader epoch of this node.
 struct ShardMeteringState {
     epoch: LeaderEpoch,
+    local_region: RegionId,
     /// The shard's applied seq, read before its lanes are scanned.
     applied_seq: Seq,
     usage_scanner: ShardUsageScanner,
@@ -31,6 +34,8 @@ struct ShardMeteringState {
     last_scan_fact_number: Option<u64>,
     /// The lanes whose last reading had retained bytes.
     non_empty_lanes: BTreeSet<Lane>,
+    /// The tier version of each stream at the last reading of its lanes.
+    tier_versions: BTreeMap<StreamId, u64>,
 }
 
 type MeteringStateByShard = BTreeMap<ShardId, ShardMeteringState>;
@@ -57,6 +62,15 @@ impl ShardMeteringState {
             changed_lanes
                 .extend(self.non_empty_lanes.iter().filter(|lane| catalog.is_stream_deleted(lane.stream)));
         }
+        // A commit to the tier changes no index entry either.
+        let tiers = catalog.tiers();
+        self.tier_versions.retain(|stream, _| tiers.get(*stream, self.local_region).is_some());
+        for tier in tiers.in_region(self.local_region) {
+            if self.tier_versions.insert(tier.stream, tier.version) != Some(tier.version) {
+                changed_lanes
+                    .extend(tier.lanes.keys().filter(|lane| catalog.shard_of(**lane) == Some(shard)));
+            }
+        }
         Some(changed_lanes)
     }
 
@@ -66,7 +80,7 @@ impl ShardMeteringState {
         index: &IndexReader,
         catalog: &Catalog,
         now: Timestamp,
-    ) -> Vec<v1::UsageFrame> {
+    ) -> Result<Vec<v1::UsageFrame>, ReadError> {
         let mut readings = Vec::with_capacity(lanes.len());
         for (lane, row) in lanes.iter().filter(|(lane, _)| lane.partition != ORDER_PARTITION) {
             let retained_bytes = if catalog.is_stream_deleted(lane.stream) {
@@ -79,6 +93,12 @@ impl ShardMeteringState {
                 _ => self.non_empty_lanes.insert(*lane),
             };
             let unfetched_range = index.lane_changes().last_unreceived_byte_range(*lane).unwrap_or_default();
+            let tier = catalog.tiers().get(lane.stream, self.local_region);
+            let tier_lane = tier.and_then(|tier| tier.lanes.get(lane));
+            let measure = |part: Range<Offset>| index.payload_bytes_between(*lane, part.start, part.end);
+            let tiered_bytes = tier_lane.map_or(Ok(0), |tier_lane| {
+                bytes_only_in_tier(tier_lane, row.start_offset..row.end_offset, retained_bytes, measure)
+            })?;
             readings.push(v1::LaneReading {
                 tenant: row.tenant.0,
                 stream: lane.stream.0,
@@ -89,10 +109,13 @@ impl ShardMeteringState {
                 predates: catalog.billing().predates_metering(lane.stream, lane.origin),
                 unfetched_from: unfetched_range.start.min(row.total_bytes),
                 unfetched_to: unfetched_range.end.min(row.total_bytes),
+                tiered_bytes,
+                filled_bytes: tier_lane.map_or(0, |tier_lane| tier_lane.filled_bytes),
+                tier_version: tier.map_or(0, |tier| tier.version),
             });
         }
         self.last_scan_fact_number = Some(catalog.billing().last_fact_number());
-        self.usage_scanner.scan(now, self.applied_seq, readings)
+        Ok(self.usage_scanner.scan(now, self.applied_seq, readings))
     }
 }
 
@@ -131,7 +154,7 @@ fn scan_shards(
     }
     let frames = lanes
         .into_iter()
-        .filter_map(|(id, rows)| Some(led_shards.get_mut(&id)?.build_readings(rows, index, catalog, now)));
+        .filter_map(|(id, rows)| led_shards.get_mut(&id)?.build_readings(rows, index, catalog, now).ok());
     frames.flatten().collect()
 }
 
@@ -198,6 +221,7 @@ impl UsageMeteringService {
                 .filter(|shard| shard.epoch == epoch)
                 .unwrap_or_else(|| ShardMeteringState {
                     epoch,
+                    local_region,
                     applied_seq: Seq::ZERO,
                     usage_scanner: ShardUsageScanner::new(
                         self.local_node().node,
@@ -207,6 +231,7 @@ impl UsageMeteringService {
                     is_shard_being_removed: false,
                     last_scan_fact_number: None,
                     non_empty_lanes: BTreeSet::new(),
+                    tier_versions: BTreeMap::new(),
                 });
             let is_shard_being_removed = is_region_draining || catalog.must_erase_shard(local_region, id.no);
             led_shards.insert(

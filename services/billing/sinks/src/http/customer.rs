@@ -60,13 +60,20 @@ impl BillingProviderMapping {
 
     /// Checks that the service has a summing meter for each exported meter. Stripe, Lago and OpenMeter all accept
     /// events for a missing or misconfigured meter, and then bill the wrong amount.
+    ///
+    /// Many clusters have no bucket, so the meter for tiered storage is required only if the configuration lists it.
     pub(super) fn check_meters(
         &self,
         meters: &[Meter],
+        has_default_meters: bool,
         remote_meters: &[BillingProviderMeter],
     ) -> Result<String, String> {
         let (mut missing_meters, mut problems) = (Vec::new(), Vec::new());
-        for name in meters.iter().map(|meter| self.meter_name(*meter)) {
+        let mut summary =
+            "the billing service is reachable, and each exported meter exists there and sums its usage"
+                .to_owned();
+        for &meter in meters {
+            let name = self.meter_name(meter);
             // Take the matching meter with the fewest problems. OpenMeter can have several meters for one event type,
             // and only one needs to be correct.
             match remote_meters
@@ -74,6 +81,9 @@ impl BillingProviderMapping {
                 .filter(|meter| meter.name == name)
                 .min_by_key(|meter| meter.misconfigurations.len())
             {
+                None if has_default_meters && meter == Meter::TieredStorage => {
+                    summary = format!("{summary}; create {name} before you use tiered storage");
+                }
                 None => missing_meters.push(name),
                 Some(meter) if meter.misconfigurations.is_empty() => {}
                 Some(meter) => problems.push(format!(
@@ -90,10 +100,7 @@ impl BillingProviderMapping {
             ));
         }
         if problems.is_empty() {
-            return Ok(
-                "the billing service is reachable, and each exported meter exists there and sums its usage"
-                    .to_owned(),
-            );
+            return Ok(summary);
         }
         Err(problems.join("; "))
     }
@@ -147,5 +154,22 @@ impl BillingProviderMeter {
             Some(Self { name: meter[name_field].as_str()?.to_owned(), misconfigurations: problems.collect() })
         };
         list.as_array().into_iter().flatten().filter_map(parse_meter).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tiered_storage_meter_is_required_only_if_listed() {
+        let mapping =
+            BillingProviderMapping { customer_label: None, meter_prefix: String::new(), units: Vec::new() };
+        let remote_meters = ["ingress", "egress", "transfer", "storage", "streams", "requests"]
+            .map(|name| BillingProviderMeter { name: name.to_owned(), misconfigurations: Vec::new() });
+        let check =
+            |has_default_meters| mapping.check_meters(&Meter::ALL, has_default_meters, &remote_meters);
+        assert!(check(true).unwrap().contains("create tiered_storage before"));
+        assert!(check(false).unwrap_err().contains("no meter for tiered_storage"));
     }
 }

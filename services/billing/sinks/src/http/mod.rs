@@ -22,6 +22,7 @@ pub(crate) struct HttpReceiver {
     client: HttpClient,
     kind: HttpSinkKind,
     meters: Vec<Meter>,
+    has_default_meters: bool,
 }
 
 impl HttpReceiver {
@@ -31,7 +32,12 @@ impl HttpReceiver {
         if let HttpSinkKind::Webhook(_) = kind {
             webhook::signing_keys(secret.as_ref())?;
         }
-        Ok(Self { client, kind: kind.clone(), meters: sink.meters.clone() })
+        Ok(Self {
+            client,
+            kind: kind.clone(),
+            meters: sink.meters.clone(),
+            has_default_meters: sink.has_default_meters,
+        })
     }
 
     pub fn max_records_per_batch(&self) -> usize {
@@ -74,7 +80,7 @@ impl HttpReceiver {
             HttpSinkKind::Lago(mapping) => (mapping, lago::list_meters(client).await?),
             HttpSinkKind::OpenMeter(mapping) => (mapping, openmeter::list_meters(client).await?),
         };
-        let summary = mapping.check_meters(&self.meters, &remote_meters)?;
+        let summary = mapping.check_meters(&self.meters, self.has_default_meters, &remote_meters)?;
         if let HttpSinkKind::OpenMeter(_) = self.kind {
             openmeter::check_deduplication(client, cluster).await?;
         }

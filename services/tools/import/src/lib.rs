@@ -36,6 +36,7 @@ mod resume_point;
 mod schemas;
 mod selection;
 mod settings;
+mod topic_settings;
 
 pub use error::ImportError;
 pub use groups::{GroupMigrationState, GroupStatus};

@@ -1,6 +1,6 @@
 //! Plans the import of each topic, without changing anything.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,28 +8,22 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_sdk::{Client, Latest, Reason, v1};
 use meridian_types::feature_level::FeatureLevel;
 use meridian_types::limits::{MESSAGE_BYTES_LABEL, PARTITIONS};
-use meridian_types::settings::{
-    CleanupPolicy, CompactionPolicy, IMPORT_REGION_LABEL, LogCompaction, Setting,
-};
+use meridian_types::settings::{CleanupPolicy, IMPORT_REGION_LABEL, LogCompaction, Setting, TieringPolicy};
 use meridian_types::{Offset, Partition, StreamId};
 
 use crate::MAX_CONCURRENT_CALLS;
 use crate::error::{ImportError, none_if_not_found};
 use crate::journal::{ImportJournal, JOURNAL_STREAM};
 use crate::journal_entry::SourceTopic;
-use crate::kafka::{KafkaClient, KafkaGroup, KafkaTopic, ListOffsetsTarget, TopicConfig, TopicPartition};
+use crate::kafka::{KafkaClient, KafkaGroup, KafkaTopic, ListOffsetsTarget, TopicPartition};
 use crate::kept_offsets::stream_kind_conflict;
 use crate::offset_map::OffsetMode;
 use crate::partition::{ImportContext, SkipOptions};
 use crate::schemas::{RegistrySettings, SchemaCopier};
 use crate::selection::ImportSelection;
 use crate::settings::KafkaSettings;
+use crate::topic_settings::{dropped_topic_settings, stream_settings_from_topic_config};
 
-/// The shortest retention that a stream can have.
-const MIN_RETENTION_MS: u64 = 60_000;
-/// Kafka's two defaults for `max.message.bytes`: the first since version 2.5, the second before. A stream's default
-/// limit is about the same, so a topic with either value needs no size limit label.
-const KAFKA_DEFAULT_MAX_MESSAGE_BYTES: [&str; 2] = ["1048588", "1000012"];
 /// How long planning retries until all partition leaders are reachable.
 const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of topics planned concurrently, each over its own connection.
@@ -92,7 +86,9 @@ impl TopicPlan {
                 home.region
             )
         });
-        max_bytes.into_iter().chain(compaction_label).chain(home).collect()
+        let tiering = TieringPolicy::from_labels(&self.settings.labels)
+            .map(|_| "remote.storage.enable=true (in the regions that have a bucket)".to_owned());
+        max_bytes.into_iter().chain(compaction_label).chain(tiering).chain(home).collect()
     }
 }
 
@@ -117,6 +113,8 @@ pub(crate) struct ImportPlanner {
     cluster_uuid: String,
     /// The region that runs the import.
     pub region: String,
+    /// Whether the feature level allows a local retention.
+    supports_tiering: bool,
 }
 
 impl ImportPlan {
@@ -186,6 +184,7 @@ impl ImportPlan {
             selection,
             cluster_uuid: topology.cluster_uuid,
             region: topology.region,
+            supports_tiering: topology.active_feature_level >= required_level,
         };
         let started_at = Instant::now();
         loop {
@@ -314,6 +313,9 @@ impl ImportPlanner {
         else {
             let (configs, overridden) = kafka.fetch_topic_config(name).await?;
             plan.settings = stream_settings_from_topic_config(plan.partition_count, &configs);
+            if !self.supports_tiering {
+                plan.settings.labels.retain(|key, _| !TieringPolicy::LABELS.contains(&key.as_str()));
+            }
             plan.dropped_settings = dropped_topic_settings(configs, &overridden, &plan.settings);
             plan.settings.home = requested_home_settings(&self.selection, &self.region, &plan);
             let new_stream = v1::Stream { settings: Some(plan.settings.clone()), ..Default::default() };
@@ -628,71 +630,6 @@ fn classify_destination_stream(
             _ => return DestinationState::Empty,
         },
     )
-}
-
-/// Derives stream settings with the topic's size limit, retention and compaction settings. A topic that is only
-/// compacted gets unlimited retention.
-fn stream_settings_from_topic_config(partitions: u32, configs: &TopicConfig) -> v1::StreamSettings {
-    let policy_list = configs.get("cleanup.policy");
-    let policy = CleanupPolicy::from_list(policy_list);
-    let retention_limit = |name: &str| configs.get(name)?.parse::<u64>().ok().filter(|_| policy.delete);
-    // Keep the compaction policy as a label, because Kafka Connect and Kafka Streams check that their topics are
-    // compacted.
-    let compaction_label = policy_list
-        .filter(|_| policy.compact)
-        .map(|policy_list| (CleanupPolicy::LABEL.to_owned(), policy_list.clone()));
-    let compaction_settings = CompactionPolicy::LABELS.into_iter().filter_map(|key| {
-        let label = (key.to_owned(), configs.get(key.strip_prefix("kafka.")?)?.clone());
-        let is_default =
-            CompactionPolicy::from_labels(&[label.clone()].into()) == CompactionPolicy::default();
-        (policy.compact && !is_default).then_some(label)
-    });
-    let max_bytes = configs
-        .get("max.message.bytes")
-        .filter(|bytes| !KAFKA_DEFAULT_MAX_MESSAGE_BYTES.contains(&bytes.as_str()));
-    let max_bytes = max_bytes.map(|bytes| (MESSAGE_BYTES_LABEL.to_owned(), bytes.clone()));
-    v1::StreamSettings {
-        partitions,
-        retention_ms: retention_limit("retention.ms")
-            .filter(|ms| *ms < i64::MAX.cast_unsigned())
-            .map(|ms| ms.max(MIN_RETENTION_MS)),
-        retention_bytes: retention_limit("retention.bytes").map(|bytes| bytes.max(1)),
-        labels: compaction_label.into_iter().chain(max_bytes).chain(compaction_settings).collect(),
-        ..v1::StreamSettings::default()
-    }
-}
-
-/// Returns the settings of a topic that `stream` does not apply. Kafka's defaults are listed only if they would have
-/// been copied to a new stream.
-fn dropped_topic_settings(
-    mut configs: TopicConfig,
-    overridden: &BTreeSet<String>,
-    stream: &v1::StreamSettings,
-) -> TopicConfig {
-    let derived = stream_settings_from_topic_config(stream.partitions, &configs);
-    let is_compacted = derived.labels.contains_key(CleanupPolicy::LABEL);
-    configs.retain(|name, value| {
-        let is_limit_dropped = |actual: Option<u64>, copied: Option<u64>| {
-            let in_kafka = value.parse::<u64>().ok().filter(|limit| *limit < i64::MAX.cast_unsigned());
-            actual != in_kafka
-                && (actual != copied || (overridden.contains(name) && actual != value.parse::<u64>().ok()))
-        };
-        let label = format!("kafka.{name}");
-        match name.as_str() {
-            "cleanup.policy" => is_compacted && !CleanupPolicy::effective(&stream.labels, false).compact,
-            "retention.ms" => is_limit_dropped(stream.retention_ms, derived.retention_ms),
-            "retention.bytes" => is_limit_dropped(stream.retention_bytes, derived.retention_bytes),
-            "max.message.bytes" => {
-                stream.labels.get(MESSAGE_BYTES_LABEL) != derived.labels.get(MESSAGE_BYTES_LABEL)
-            }
-            _ if is_compacted && CompactionPolicy::LABELS.contains(&label.as_str()) => stream
-                .labels
-                .get(&label)
-                .map_or(derived.labels.contains_key(&label), |actual| *actual != *value),
-            _ => overridden.contains(name),
-        }
-    });
-    configs
 }
 
 #[cfg(test)]

@@ -1,8 +1,12 @@
 //! Tests of planning an import.
 
+use std::collections::BTreeSet;
+
 use uuid::Uuid;
 
 use super::*;
+use crate::kafka::TopicConfig;
+use crate::topic_settings::MIN_RETENTION_MS;
 
 fn source_topic(id: u128) -> SourceTopic {
     SourceTopic { kafka_cluster_id: "c".into(), topic: "t".into(), topic_id: Uuid::from_u128(id) }
@@ -229,4 +233,26 @@ fn detects_conflicting_streams() {
             "{state:?}"
         );
     }
+}
+
+#[test]
+fn stream_inherits_the_local_retention_of_a_tiered_topic() {
+    let import = |is_enabled: &str, existing: Option<v1::StreamSettings>| {
+        let configs = [
+            ("remote.storage.enable", is_enabled),
+            ("local.retention.ms", "-2"),
+            ("local.retention.bytes", "9"),
+        ];
+        let configs = TopicConfig::from(configs.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        let overridden = configs.keys().cloned().collect();
+        let stream = existing.unwrap_or_else(|| stream_settings_from_topic_config(1, &configs));
+        (
+            TieringPolicy::from_labels(&stream.labels),
+            dropped_topic_settings(configs, &overridden, &stream).len(),
+        )
+    };
+    let policy = TieringPolicy { max_local_age: None, max_local_bytes_per_lane: Some(9) };
+    assert_eq!(import("true", None), (Some(policy), 0));
+    assert_eq!(import("true", Some(v1::StreamSettings::default())), (None, 3));
+    assert_eq!(import("false", None), (None, 3));
 }

@@ -25,6 +25,7 @@ pub(crate) mod producers;
 mod replicas;
 mod settings;
 mod stream_catalog;
+mod tiering_configs;
 mod time_lookup;
 mod time_search;
 

@@ -12,6 +12,10 @@ use meridian_types::settings::{
 };
 use meridian_wire::v1;
 
+use super::tiering_configs::{
+    COPY_DISABLE_KEY, DELETE_ON_DISABLE_KEY, LOCAL_RETENTION_BYTES_KEY, LOCAL_RETENTION_MS_KEY,
+    REMOTE_STORAGE_ENABLE_KEY, is_stored_as_local_retention, read_tiering_configs, write_tiering_configs,
+};
 use crate::{ClusterInfo, TopicRules};
 
 /// Key prefix of the stream labels that store Kafka settings.
@@ -84,7 +88,6 @@ const TIMESTAMP_DIFFERENCE_MAX_KEY: &str = "message.timestamp.difference.max.ms"
 const MAX_COMPACTION_LAG_KEY: &str = "max.compaction.lag.ms";
 /// Meridian's own key, whose label has no prefix.
 const LOG_COMPACTION_KEY: &str = LogCompaction::LABEL;
-const REMOTE_STORAGE_ENABLE_KEY: &str = "remote.storage.enable";
 /// Kafka's value for "no limit".
 const UNLIMITED_CONFIG_VALUE: &str = "9223372036854775807";
 /// Kafka's default `max.message.bytes`: a batch with one event of about 1 MiB, which every stream accepts.
@@ -122,8 +125,18 @@ const CONFIG_DEFS: &[ConfigDef] = &[
     define_ignored_setting("follower.replication.throttled.replicas", ConfigType::List),
     define_ignored_setting("index.interval.bytes", ConfigType::Int),
     define_ignored_setting("leader.replication.throttled.replicas", ConfigType::List),
-    define_ignored_setting("local.retention.bytes", ConfigType::Long),
-    define_ignored_setting("local.retention.ms", ConfigType::Long),
+    define_config(
+        LOCAL_RETENTION_BYTES_KEY,
+        ConfigType::Long,
+        None,
+        "Like retention.bytes, for the nodes' disks if the topic is tiered. Defaults to -2: the same limit.",
+    ),
+    define_config(
+        LOCAL_RETENTION_MS_KEY,
+        ConfigType::Long,
+        None,
+        "Like retention.ms, for the nodes' disks if the topic is tiered. Defaults to -2: the same limit.",
+    ),
     define_config(
         MAX_COMPACTION_LAG_KEY,
         ConfigType::Long,
@@ -190,13 +203,23 @@ const CONFIG_DEFS: &[ConfigDef] = &[
          it to disk.",
     ),
     define_ignored_setting("preallocate", ConfigType::Boolean),
-    define_ignored_setting("remote.log.copy.disable", ConfigType::Boolean),
-    define_ignored_setting("remote.log.delete.on.disable", ConfigType::Boolean),
+    define_config(
+        COPY_DISABLE_KEY,
+        ConfigType::Boolean,
+        None,
+        "Stops the uploads of a tiered topic, and suspends its local retention.",
+    ),
+    define_config(
+        DELETE_ON_DISABLE_KEY,
+        ConfigType::Boolean,
+        None,
+        "Must be false when tiering is disabled, because uploaded events stay readable.",
+    ),
     define_config(
         REMOTE_STORAGE_ENABLE_KEY,
         ConfigType::Boolean,
         None,
-        "Always false: tiered storage is not supported.",
+        "Whether regions that have a bucket upload the events to it. Defaults to false.",
     ),
     define_config(
         RETENTION_BYTES_KEY,
@@ -275,9 +298,6 @@ fn validate_config_value(name: &str, value: &str) -> Result<(), String> {
         }
         MAX_COMPACTION_LAG_KEY => value.parse::<MaxCompactionLag>().map(drop).or_else(invalid_value_error),
         LOG_COMPACTION_KEY => value.parse::<LogCompaction>().map(drop).or_else(invalid_value_error),
-        REMOTE_STORAGE_ENABLE_KEY if value == "true" => {
-            invalid_value_error("tiered storage is not supported; all events are stored on the nodes")
-        }
         MIN_INSYNC_REPLICAS_KEY if !(1..=MIN_INSYNC_REPLICAS_LIMIT).contains(&numeric_value) => {
             invalid_value_error(&format!(
                 "expected 1 to {MIN_INSYNC_REPLICAS_LIMIT}. An event is acknowledged once a majority of its \
@@ -332,6 +352,7 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> ConfigValues 
         Some((definition.name.to_owned(), value.clone()))
     });
     let mut configs: ConfigValues = label_configs.collect();
+    read_tiering_configs(&settings.labels, &mut configs);
     for (name, effective_limit) in
         [(RETENTION_MS_KEY, settings.retention_ms), (RETENTION_BYTES_KEY, settings.retention_bytes)]
     {
@@ -386,7 +407,8 @@ pub(super) fn write_topic_configs(
     (settings.retention_ms, settings.retention_bytes) =
         (effective_limit(RETENTION_MS_KEY), effective_limit(RETENTION_BYTES_KEY));
     settings.labels.retain(|key, _| config_def_of_label(key).is_none());
-    for (name, value) in configs {
+    write_tiering_configs(&previous_configs, configs, settings)?;
+    for (name, value) in configs.iter().filter(|(name, _)| !is_stored_as_local_retention(configs, name)) {
         let equals_effective_limit =
             retention_limit_of(name).is_some() && retention_limit_of(name) == effective_limit(name);
         if !matches!(name.as_str(), RETENTION_MS_KEY | RETENTION_BYTES_KEY) || !equals_effective_limit {

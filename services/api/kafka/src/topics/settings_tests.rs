@@ -1,6 +1,7 @@
 //! Tests of the conversion between topic configurations and stream settings.
 
 use meridian_types::limits::BATCH_BYTES;
+use meridian_types::settings::TieringPolicy;
 
 use super::*;
 
@@ -105,7 +106,7 @@ fn rejects_unsupported_values_with_reason() {
         ("message.timestamp.after.max.ms", "-1", "0 or more"),
         ("max.compaction.lag.ms", "0", "expected 1 to"),
         ("meridian.log-compaction", "true", "on or off"),
-        ("remote.storage.enable", "true", "tiered storage is not supported"),
+        ("remote.storage.enable", "yes", "true or false"),
         ("min.insync.replicas", "3", "a majority"),
     ] {
         let error = settings_with(&[(name, value)]).unwrap_err();
@@ -205,4 +206,65 @@ fn derives_topic_rules_from_labels() {
         (time_limited_rules.max_timestamp_age_ms, time_limited_rules.max_timestamp_ahead_ms),
         (Some(9), Some(5))
     );
+}
+
+const ENABLE_TIERING: (&str, &str) = (REMOTE_STORAGE_ENABLE_KEY, "true");
+
+fn local_limits(settings: &v1::StreamSettings) -> Option<(Option<u128>, Option<u64>)> {
+    let policy = TieringPolicy::from_labels(&settings.labels)?;
+    Some((policy.max_local_age.map(|age| age.as_millis()), policy.max_local_bytes_per_lane))
+}
+
+fn alter_configs(settings: &mut v1::StreamSettings, changes: &[(&str, &str)]) -> Result<(), String> {
+    let mut entries = read_topic_configs(settings);
+    entries.extend(configs(changes));
+    write_topic_configs(&entries, settings)
+}
+
+#[test]
+fn tiering_configs_set_the_local_retention_and_round_trip() {
+    let (ms, bytes) = (LOCAL_RETENTION_MS_KEY, LOCAL_RETENTION_BYTES_KEY);
+    for (entries, expected) in [
+        (&[ENABLE_TIERING][..], Some((None, None))),
+        (&[ENABLE_TIERING, (ms, "-2"), (bytes, "-1")], Some((None, None))),
+        (&[ENABLE_TIERING, (ms, "0"), (bytes, "7"), (RETENTION_BYTES_KEY, "7")], Some((Some(0), Some(7)))),
+        (&[ENABLE_TIERING, (ms, "5"), (CLEANUP_POLICY_KEY, "compact")], Some((Some(5), None))),
+        (&[ENABLE_TIERING, (ms, "5"), (COPY_DISABLE_KEY, "true")], None),
+        (&[(REMOTE_STORAGE_ENABLE_KEY, "false"), (ms, "-9"), (DELETE_ON_DISABLE_KEY, "true")], None),
+        (&[(bytes, "8"), (RETENTION_BYTES_KEY, "7")], None),
+    ] {
+        let settings = settings_with(entries).unwrap();
+        assert_eq!((local_limits(&settings), read_topic_configs(&settings)), (expected, configs(entries)));
+    }
+    for value in ["8", "-1", "-3"] {
+        let error = settings_with(&[ENABLE_TIERING, (bytes, value), (RETENTION_BYTES_KEY, "7")]).unwrap_err();
+        assert!(error.contains("at most retention.bytes"), "{error}");
+    }
+}
+
+#[test]
+fn stored_tiering_configs_apply_only_after_a_client_enables_tiering() {
+    let labels = configs(&[("kafka.remote.storage.enable", "true"), ("kafka.local.retention.ms", "5")]);
+    let mut settings = v1::StreamSettings { labels, ..Default::default() };
+    let disable = (REMOTE_STORAGE_ENABLE_KEY, "false");
+    for change in [("segment.ms", "1"), ENABLE_TIERING, disable, ENABLE_TIERING] {
+        alter_configs(&mut settings, &[change]).unwrap();
+        assert_eq!(local_limits(&settings), (change == ENABLE_TIERING).then_some((Some(5), None)));
+    }
+    let error = alter_configs(&mut settings, &[disable, (DELETE_ON_DISABLE_KEY, "true")]).unwrap_err();
+    assert!(error.contains("stay readable"), "{error}");
+}
+
+#[test]
+fn local_retention_overrides_stored_configs_and_survives_other_changes() {
+    let local_retention = ("meridian.local-retention-bytes", "7");
+    let labels = configs(&[
+        local_retention,
+        ("kafka.local.retention.ms", "5"),
+        ("kafka.remote.log.copy.disable", "true"),
+    ]);
+    let mut settings = v1::StreamSettings { labels, ..Default::default() };
+    assert_eq!(read_topic_configs(&settings), configs(&[ENABLE_TIERING, (LOCAL_RETENTION_BYTES_KEY, "7")]));
+    alter_configs(&mut settings, &[(RETENTION_MS_KEY, "60000")]).unwrap();
+    assert_eq!(settings.labels, configs(&[local_retention]));
 }

@@ -139,6 +139,14 @@ spec:
                   type: string
                 description: Labels of the stream in the cluster.
                 type: object
+              localRetention:
+                description: "Makes the stream tiered: how long uploaded events stay on the nodes' disks, such as `1d`."
+                nullable: true
+                type: string
+              localRetentionBytes:
+                description: "Makes the stream tiered: how much of each lane stays on the nodes' disks, such as `1GiB`."
+                nullable: true
+                x-kubernetes-int-or-string: true
               logCompaction:
                 description: |-
                   Whether the policy `compact` removes superseded events. Defaults to true, unless the stream was imported from

@@ -58,6 +58,22 @@ fn compaction_fields_equal_their_labels_and_an_omitted_opt_out_stays() {
 }
 
 #[test]
+fn local_retention_fields_equal_their_labels() {
+    let unlimited = "9223372036854775807";
+    for (ms, bytes, age, size) in
+        [("0", "1024", "0s", "1KiB"), (unlimited, unlimited, "unlimited", "unlimited")]
+    {
+        let labels = json!({"meridian.local-retention-ms": ms, "meridian.local-retention-bytes": bytes});
+        let fields = json!({"localRetention": age, "localRetentionBytes": size});
+        assert_eq!(plan(Kind::Stream, json!({"labels": labels}), fields), Ok(None));
+    }
+    assert_eq!(
+        summary(Kind::Stream, json!({"localRetention": "unlimited"}), json!({})),
+        "update stream shop/orders: localRetention unlimited -> (default)"
+    );
+}
+
+#[test]
 fn removed_settings_return_to_their_defaults() {
     let old = json!({"retention": "7d", "deletionProtection": true, "contract": {"owner": "ada"}});
     assert_eq!(

@@ -1,12 +1,13 @@
 //! The spec of a stream, with its contract.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use meridian_sdk::v1::{self, StreamPriority};
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::settings::{
-    CleanupPolicy, DeleteRetention, Labels, LogCompaction, MaxCompactionLag, MaxMessageBytes,
-    MinCompactionLag, Setting,
+    CleanupPolicy, DeleteRetention, Labels, LocalRetention, LocalRetentionBytes, LogCompaction,
+    MaxCompactionLag, MaxMessageBytes, MinCompactionLag, Setting,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -19,8 +20,8 @@ use crate::units::{ByteSizeText, DurationText, check_stream_or_group_name, is_de
 
 /// The default partition count, which matches `meridian stream create`.
 const DEFAULT_PARTITIONS: u32 = 4;
-/// The label value of an unlimited compaction lag or delete retention.
-const KAFKA_UNLIMITED_MS: u64 = i64::MAX.cast_unsigned();
+/// The label value of an unlimited compaction lag, delete retention or local retention.
+const KAFKA_UNLIMITED: u64 = i64::MAX.cast_unsigned();
 /// Suffix that `meridian backup restore` adds to a contract's description while it has made the contract report-only.
 const CONTRACT_SUSPENSION_MARKER: &str = " (suspended by backup restore)";
 
@@ -45,6 +46,12 @@ pub struct StreamSpec {
     /// Maximum size of each lane, such as `10GiB`. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_bytes: Option<ByteSizeText>,
+    /// Makes the stream tiered: how long uploaded events stay on the nodes' disks, such as `1d`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_retention: Option<DurationText>,
+    /// Makes the stream tiered: how much of each lane stays on the nodes' disks, such as `1GiB`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_retention_bytes: Option<ByteSizeText>,
     /// Retention overrides, by region name.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub region_retention: BTreeMap<String, RegionRetention>,
@@ -198,14 +205,19 @@ pub(crate) fn move_labels_to_fields(settings: &mut v1::StreamSettings, format: E
     });
     settings.max_message_bytes = size.map(|size| size.0);
     let labels = &mut settings.labels;
-    let field_ms = |ms| if ms == KAFKA_UNLIMITED_MS && format == ExportFormat::Yaml { u64::MAX } else { ms };
+    let field_limit =
+        |limit| if limit == KAFKA_UNLIMITED && format == ExportFormat::Yaml { u64::MAX } else { limit };
     settings.log_compaction = take_label::<LogCompaction>(labels, format, |_| true).map(|is_on| is_on.0);
     settings.delete_retention_ms =
-        take_label::<DeleteRetention>(labels, format, |_| true).map(|ms| field_ms(ms.0));
+        take_label::<DeleteRetention>(labels, format, |_| true).map(|ms| field_limit(ms.0));
     settings.min_compaction_lag_ms =
-        take_label::<MinCompactionLag>(labels, format, |_| true).map(|ms| field_ms(ms.0));
+        take_label::<MinCompactionLag>(labels, format, |_| true).map(|ms| field_limit(ms.0));
     settings.max_compaction_lag_ms =
-        take_label::<MaxCompactionLag>(labels, format, |_| true).map(|ms| field_ms(ms.0));
+        take_label::<MaxCompactionLag>(labels, format, |_| true).map(|ms| field_limit(ms.0));
+    settings.local_retention_ms = take_label::<LocalRetention>(labels, format, |_| true)
+        .map(|age| field_limit(u64::try_from(age.0.as_millis()).unwrap_or(u64::MAX)));
+    settings.local_retention_bytes =
+        take_label::<LocalRetentionBytes>(labels, format, |_| true).map(|bytes| field_limit(bytes.0));
     let policy = take_label::<CleanupPolicy>(&mut settings.labels, format, |_| true);
     settings.set_cleanup_policy(match policy {
         None => v1::CleanupPolicy::Unspecified,
@@ -279,13 +291,19 @@ impl StreamSpec {
             LogCompaction(is_on).set(&mut settings.labels);
         }
         if let Some(ms) = settings.delete_retention_ms.take() {
-            DeleteRetention(ms.min(KAFKA_UNLIMITED_MS)).set(&mut settings.labels);
+            DeleteRetention(ms.min(KAFKA_UNLIMITED)).set(&mut settings.labels);
         }
         if let Some(ms) = settings.min_compaction_lag_ms.take() {
-            MinCompactionLag(ms.min(KAFKA_UNLIMITED_MS)).set(&mut settings.labels);
+            MinCompactionLag(ms.min(KAFKA_UNLIMITED)).set(&mut settings.labels);
         }
         if let Some(ms) = settings.max_compaction_lag_ms.take() {
-            MaxCompactionLag(ms.min(KAFKA_UNLIMITED_MS)).set(&mut settings.labels);
+            MaxCompactionLag(ms.min(KAFKA_UNLIMITED)).set(&mut settings.labels);
+        }
+        if let Some(ms) = settings.local_retention_ms.take() {
+            LocalRetention(Duration::from_millis(ms.min(KAFKA_UNLIMITED))).set(&mut settings.labels);
+        }
+        if let Some(bytes) = settings.local_retention_bytes.take() {
+            LocalRetentionBytes(bytes.min(KAFKA_UNLIMITED)).set(&mut settings.labels);
         }
         settings.set_cleanup_policy(v1::CleanupPolicy::Unspecified);
         if let Some(policy) = &self.cleanup_policy {

@@ -141,6 +141,8 @@ var resourceCases = slices.Concat(schemaCases, []resourceCase{
 		{name: "delete_retention_ms", field: deleteRetentionLabel, config: stages{"0", "5"}, cluster: stages{"0", "5"}},
 		{name: "min_compaction_lag_ms", field: minLagLabel, config: stages{"0", "6"}, cluster: stages{"0", "6"}},
 		{name: "max_compaction_lag_ms", field: maxLagLabel, config: stages{"1", "7"}, cluster: stages{"1", "7"}},
+		{name: "local_retention_ms", field: localAgeLabel, config: stages{"0", "8"}, cluster: stages{"0", "8"}},
+		{name: "local_retention_bytes", field: localBytesLabel, config: stages{"0", "9"}, cluster: stages{"0", "9"}},
 	}},
 	{kind: "stream", label: "home", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
 		stream, err := c.fetchStream(ctx, "table", "home")

@@ -65,6 +65,8 @@ type streamModel struct {
 	DeleteRetentionMs   types.Int64  `tfsdk:"delete_retention_ms"`
 	MinCompactionLagMs  types.Int64  `tfsdk:"min_compaction_lag_ms"`
 	MaxCompactionLagMs  types.Int64  `tfsdk:"max_compaction_lag_ms"`
+	LocalRetentionMs    types.Int64  `tfsdk:"local_retention_ms"`
+	LocalRetentionBytes types.Int64  `tfsdk:"local_retention_bytes"`
 	DeletionProtection  types.Bool   `tfsdk:"deletion_protection"`
 	ID                  types.String `tfsdk:"id"`
 	CurrentHomeRegion   types.String `tfsdk:"current_home_region"`
@@ -118,12 +120,16 @@ func (*streamModel) schema() schema.Schema {
 			"max_message_bytes":  maxMessageBytes(),
 			"cleanup_policy":     cleanupPolicy(),
 			"log_compaction":     logCompaction(),
-			"delete_retention_ms": compactionTime("delete_retention_ms", deleteRetentionLabel,
+			"delete_retention_ms": numberStoredAsLabel("delete_retention_ms", deleteRetentionLabel,
 				"How long a tombstone stays readable after log compaction first covers it, in milliseconds. Defaults to one day."),
-			"min_compaction_lag_ms": compactionTime("min_compaction_lag_ms", minLagLabel,
+			"min_compaction_lag_ms": numberStoredAsLabel("min_compaction_lag_ms", minLagLabel,
 				"Events younger than this, in milliseconds, are not compacted. Defaults to 0."),
-			"max_compaction_lag_ms": compactionTime("max_compaction_lag_ms", maxLagLabel,
+			"max_compaction_lag_ms": numberStoredAsLabel("max_compaction_lag_ms", maxLagLabel,
 				"An uncompacted event of this age, in milliseconds, starts log compaction. Unlimited by default."),
+			"local_retention_ms": numberStoredAsLabel("local_retention_ms", localAgeLabel,
+				"Makes the stream tiered: how long uploaded events stay on the nodes' disks, in milliseconds."),
+			"local_retention_bytes": numberStoredAsLabel("local_retention_bytes", localBytesLabel,
+				"Makes the stream tiered: how many bytes of each lane stay on the nodes' disks."),
 			"dead_letters_of": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{createOnly{}},
 				MarkdownDescription: "Makes a new stream follow the regions and priority of this stream, as a dead-letter stream does. Ignored once the stream exists."},
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),

@@ -1,5 +1,5 @@
-// The attributes of meridian_stream that the cluster stores as labels: the message size, the cleanup policy and log compaction. The provider
-// reads and writes those labels, which nodes of every release accept.
+// The attributes of meridian_stream that the cluster stores as labels: the message size, the cleanup policy, log compaction and local
+// retention. The provider reads and writes those labels, which nodes of every release accept.
 
 package provider
 
@@ -30,6 +30,8 @@ const (
 	deleteRetentionLabel = "kafka.delete.retention.ms"
 	minLagLabel          = "kafka.min.compaction.lag.ms"
 	maxLagLabel          = "kafka.max.compaction.lag.ms"
+	localAgeLabel        = "meridian.local-retention-ms"
+	localBytesLabel      = "meridian.local-retention-bytes"
 	// messageBytesLimit is the largest size limit that takes effect.
 	messageBytesLimit = 8 << 20
 )
@@ -57,7 +59,7 @@ func logCompaction() schema.BoolAttribute {
 			"or created below feature level 14. Stored as the label `" + logCompactionLabel + "`."}
 }
 
-func compactionTime(attribute, label, description string) schema.Int64Attribute {
+func numberStoredAsLabel(attribute, label, description string) schema.Int64Attribute {
 	return schema.Int64Attribute{Optional: true, Computed: true, Validators: []validator.Int64{rangeValidator(attribute)},
 		MarkdownDescription: description + " Stored as the label `" + label + "`."}
 }
@@ -139,6 +141,8 @@ func (m *streamModel) allTopicSettings() []topicSetting {
 		{"delete_retention_ms", deleteRetentionLabel, &m.DeleteRetentionMs, parseAtLeast(0)},
 		{"min_compaction_lag_ms", minLagLabel, &m.MinCompactionLagMs, parseAtLeast(0)},
 		{"max_compaction_lag_ms", maxLagLabel, &m.MaxCompactionLagMs, parseAtLeast(1)},
+		{"local_retention_ms", localAgeLabel, &m.LocalRetentionMs, parseAtLeast(0)},
+		{"local_retention_bytes", localBytesLabel, &m.LocalRetentionBytes, parseAtLeast(0)},
 	}
 }
 

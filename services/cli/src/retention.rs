@@ -465,6 +465,17 @@ struct LaneRetentionRow {
     /// Whether deletion of the expired events waits until `regions_yet_to_mirror` have mirrored them.
     #[serde(rename = "held")]
     has_retention_hold: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tiered: Option<TieredRangeRow>,
+}
+
+/// The part of a lane that is in the region's bucket.
+#[derive(Debug, Serialize)]
+struct TieredRangeRow {
+    first: u64,
+    last: u64,
+    bytes: u64,
+    missing_offsets: u64,
 }
 
 impl RegionRetentionReport {
@@ -496,6 +507,12 @@ impl RegionRetentionReport {
                 events_awaiting_deletion: expiring_event_count(retained_lane),
                 regions_yet_to_mirror: retained_lane.unread_by.clone(),
                 has_retention_hold: retained_lane.is_held,
+                tiered: retained_lane.tiered.map(|range| TieredRangeRow {
+                    first: range.first,
+                    last: range.next.saturating_sub(1),
+                    bytes: range.bytes,
+                    missing_offsets: range.missing_offsets,
+                }),
             })
         };
         Ok(Self {
@@ -578,9 +595,10 @@ fn render_page(row: &RegionRetentionReport, now_ms: u64) -> output::TextPage {
     }
     let mut add_row =
         |partition: &str, origin: &str, first: &str, last: &str, size: &str, oldest: &str, expiry: &str| {
-            page.append_line(format_args!(
+            let line = format!(
                 "  {partition:>9}  {origin:<10} {first:>13} {last:>13} {size:>11}  {oldest:<20}  {expiry}"
-            ));
+            );
+            page.append_line(line.trim_end());
         };
     add_row("PARTITION", "ORIGIN", "FIRST", "LAST", "SIZE", "OLDEST EVENT", "EXPIRES");
     for lane in &row.lanes {
@@ -594,6 +612,14 @@ fn render_page(row: &RegionRetentionReport, now_ms: u64) -> output::TextPage {
             &lane.oldest_event_at_ms.map_or_else(make_placeholder, timestamp::format_utc),
             &lane.describe_expiry(row, now_ms),
         );
+        if let Some(range) = &lane.tiered {
+            let [first, last] = [range.first, range.last].map(human::format_count);
+            let gaps = match range.missing_offsets {
+                0 => String::new(),
+                count => format!("lacks up to {}", human::format_count_with_noun(count, "offset")),
+            };
+            add_row("", "(bucket)", &first, &last, &human::format_bytes(range.bytes), &gaps, "");
+        }
     }
     page
 }
@@ -679,6 +705,7 @@ mod tests {
                 events_awaiting_deletion,
                 regions_yet_to_mirror: unread_by.iter().map(|name| (*name).to_owned()).collect(),
                 has_retention_hold: false,
+                tiered: None,
             };
         let full_date = 86_400_000;
         let (no_limits, both_limits) = (region(None, None), region(Some(full_date), Some(1 << 30)));

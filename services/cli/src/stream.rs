@@ -1,7 +1,9 @@
 //! Implements `meridian stream`, which creates, shows, updates and deletes streams.
 
 mod compaction_row;
+mod fill;
 mod row;
+mod tiering_row;
 
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{announce, human, output, regions};
 use meridian_types::StreamId;
+use meridian_types::settings::TieringPolicy;
 
 use self::row::{StreamRow, print_stream};
 use crate::deletions;
@@ -53,6 +56,9 @@ pub enum Command {
     /// still stored.
     #[command(visible_alias = "retention")]
     Explain(retention::ExplainRetentionArgs),
+    /// Copy the events that a region lacks from other regions into its bucket: its gaps, and the history that it skipped
+    /// with `region add --from`. Also verifies and repairs the stream's objects. Safe to repeat.
+    Fill(fill::FillStreamArgs),
     /// Republish the leftover events of a deleted stream. Leftover events were published in a disconnected region that
     /// had not yet received the deletion.
     Recover(deletions::RecoverStrayEventsArgs),
@@ -161,6 +167,9 @@ pub struct UpdateStreamArgs {
     /// Remove all retention limits, so that events are retained forever.
     #[arg(long, conflicts_with_all = ["retention", "retention_bytes"])]
     no_retention: bool,
+    /// Turn off tiered storage. New events stay on the disks, and uploaded events stay readable until they expire.
+    #[arg(long, conflicts_with_all = ["local_retention", "local_retention_bytes"])]
+    no_tiering: bool,
     /// Remove a region's retention override. Can be repeated.
     #[arg(long, value_name = "REGION")]
     remove_region_retention: Vec<String>,
@@ -226,6 +235,7 @@ pub async fn run(command: Command) -> CommandOutcome {
         }
         Command::Trim(args) => retention::trim_stream(args).await,
         Command::Explain(args) => retention::explain_retention(args).await,
+        Command::Fill(args) => Box::pin(fill::fill_stream(args)).await,
         Command::Recover(args) => deletions::recover_stray_events(args).await,
         Command::Forget(args) => deletions::forget_stray_events(args).await,
         Command::Delete(args) => delete_stream(args).await,
@@ -404,7 +414,8 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
     }
     let settings = apply_stream_update(old_settings.clone(), &args);
     let retention_settings_of = |source: &StreamSettings| {
-        (source.retention_ms, source.retention_bytes, source.region_retention.clone())
+        let tiering = TieringPolicy::from_labels(&source.labels);
+        (source.retention_ms, source.retention_bytes, source.region_retention.clone(), tiering)
     };
     let mut confirm = Confirm::IfHarmful;
     if args.all_regions || !args.regions_and_priority.region_names().is_empty() {
@@ -503,6 +514,9 @@ fn apply_stream_update(mut settings: StreamSettings, args: &UpdateStreamArgs) ->
     args.regions_and_priority.apply_to(&mut settings);
     if args.all_regions {
         settings.regions = Some(StreamRegions::default());
+    }
+    if args.no_tiering {
+        settings.labels.retain(|key, _| !TieringPolicy::LABELS.contains(&key.as_str()));
     }
     for key in &args.remove_label {
         settings.labels.remove(key);

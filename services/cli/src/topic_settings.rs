@@ -6,11 +6,11 @@ use meridian_terminal::human;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::parse_duration;
 use meridian_types::settings::{
-    CleanupPolicy, CompactionPolicy, DeleteRetention, Labels, LogCompaction, MaxCompactionLag,
-    MaxMessageBytes, MinCleanableDirtyRatio, MinCompactionLag, Setting,
+    CleanupPolicy, CompactionPolicy, DeleteRetention, Labels, LocalRetention, LocalRetentionBytes,
+    LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCleanableDirtyRatio, MinCompactionLag, Setting,
 };
 
-/// Options for a stream's event size limit, cleanup policy and log compaction.
+/// Options for a stream's event size limit, cleanup policy, log compaction and tiering.
 #[derive(Debug, Args)]
 pub struct KafkaTopicArgs {
     /// Maximum size of an event, such as 5MiB. Default: 1MiB; at most 8MiB. For Kafka producers, this also limits the
@@ -37,6 +37,13 @@ pub struct KafkaTopicArgs {
     /// Start log compaction when this share of the stream's bytes is uncompacted, from 0 to 1. Default: 0.5.
     #[arg(long, value_name = "RATIO")]
     min_cleanable_dirty_ratio: Option<MinCleanableDirtyRatio>,
+    /// Turn on tiered storage: upload events to each region's bucket, and keep them on the disks only for this long, such
+    /// as 1d. `--retention` is then the total. With `forever`, only that total applies.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration_setting::<LocalRetention>)]
+    local_retention: Option<LocalRetention>,
+    /// Turn on tiered storage, and keep only this much of each lane on the disks, such as 10GiB or `all`.
+    #[arg(long, value_name = "SIZE", value_parser = parse_local_retention_bytes)]
+    local_retention_bytes: Option<LocalRetentionBytes>,
 }
 
 impl KafkaTopicArgs {
@@ -55,6 +62,8 @@ impl KafkaTopicArgs {
         store(self.min_compaction_lag, labels);
         store(self.max_compaction_lag, labels);
         store(self.min_cleanable_dirty_ratio, labels);
+        store(self.local_retention, labels);
+        store(self.local_retention_bytes, labels);
     }
 }
 
@@ -62,6 +71,14 @@ impl KafkaTopicArgs {
 fn parse_duration_setting<S: Setting>(text: &str) -> Result<S, String> {
     let duration = if text == "forever" { CompactionPolicy::FOREVER } else { parse_duration(text)? };
     duration.as_millis().to_string().parse::<S>().map_err(str::to_owned)
+}
+
+fn parse_local_retention_bytes(text: &str) -> Result<LocalRetentionBytes, String> {
+    if text == "all" {
+        Ok(LocalRetentionBytes::TOTAL)
+    } else {
+        human::parse_bytes(text).map(LocalRetentionBytes)
+    }
 }
 
 fn parse_max_message_bytes(text: &str) -> Result<u64, String> {

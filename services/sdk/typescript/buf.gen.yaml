@@ -19,6 +19,7 @@ inputs:
       - ../../../proto/meridian/v1/stats.proto
       - ../../../proto/meridian/v1/streams.proto
       - ../../../proto/meridian/v1/terms.proto
+      - ../../../proto/meridian/v1/tiering.proto
       - ../../../proto/meridian/v1/topology.proto
       - ../../../proto/meridian/v1/usage.proto
 plugins:

@@ -15,4 +15,6 @@ pub mod read_server;
 pub mod stream_message;
 mod stream_restore;
 pub mod streams;
+mod tiering_messages;
+pub mod tiering_service;
 mod unreachable_addresses;

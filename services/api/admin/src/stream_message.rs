@@ -11,6 +11,8 @@ use meridian_types::{RegionId, ShardRange};
 use meridian_wire::v1;
 use meridian_wire::v1::log_compaction_status::State as CompactionState;
 
+use crate::tiering_messages::tiering_status;
+
 const MAX_LISTED_HOME_SEGMENTS: usize = 10;
 
 pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::Stream {
@@ -44,6 +46,7 @@ pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::S
         effective_max_message_bytes: message_bytes(&settings.labels).map(|bytes| bytes as u64),
         effective_cleanup_policy: policy.into(),
         compaction: compaction_status(catalog, row),
+        tiering: tiering_status(catalog, row),
         has_contract: catalog.schemas().tenant(row.tenant).contract(row.id).is_some(),
         shards: row
             .shard_set_shards

@@ -11,6 +11,7 @@ use meridian_types::settings::CleanupPolicy;
 use serde::Serialize;
 
 use super::compaction_row::CompactionRow;
+use super::tiering_row::TieringRow;
 use crate::retention;
 use crate::stream_home::StreamHomeRow;
 use crate::stream_regions::priority_name;
@@ -46,6 +47,8 @@ pub struct StreamRow {
     pub cleanup_policy: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compaction: Option<CompactionRow>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tiering: Option<TieringRow>,
     pub labels: BTreeMap<String, String>,
     pub created_at_ms: u64,
     pub version: u64,
@@ -102,6 +105,7 @@ impl From<Stream> for StreamRow {
             max_message_bytes: limits::message_bytes(&settings.labels),
             cleanup_policy: CleanupPolicy::effective(&settings.labels, has_retention).to_string(),
             compaction: stream.compaction.map(|status| CompactionRow::new(status, &settings.labels)),
+            tiering: TieringRow::new(stream.tiering, &settings.labels),
             labels: settings.labels,
             created_at_ms: stream.created_at_ms,
             version: stream.version,
@@ -175,6 +179,9 @@ pub fn print_stream(row: &StreamRow, as_json: bool) -> CommandOutcome {
             .map(|bytes| format!("size limit per lane: {}", retention::format_retention_size(Some(bytes))));
         let overrides: Vec<String> = time_limit.into_iter().chain(size_limit_text).collect();
         output::print_line(format_args!("  in {region}: {}", overrides.join(", ")))?;
+    }
+    for line in row.tiering.iter().flat_map(TieringRow::to_text_lines) {
+        output::print_line(line)?;
     }
     output::print_line(format_args!("event size:  {}", row.event_size_limit_text()))?;
     output::print_line(format_args!("cleanup:     {} (Kafka's cleanup.policy)", row.cleanup_policy))?;

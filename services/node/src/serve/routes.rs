@@ -15,6 +15,7 @@ use meridian_wire::v1::schema_service_server::SchemaServiceServer;
 use meridian_wire::v1::search_service_server::SearchServiceServer;
 use meridian_wire::v1::stats_service_server::StatsServiceServer;
 use meridian_wire::v1::stream_service_server::StreamServiceServer;
+use meridian_wire::v1::tiering_service_server::TieringServiceServer;
 use meridian_wire::v1::topology_service_server::TopologyServiceServer;
 use meridian_wire::{CLIENT_DESCRIPTORS, v1};
 use tonic::service::Routes;
@@ -29,6 +30,7 @@ use meridian_admin::operate::link_service::LinkApi;
 use meridian_admin::operate::node_proxy::{NodeProxy, cluster_service};
 use meridian_admin::operate::topology_service::TopologyApi;
 use meridian_admin::streams::stream_service::StreamApi;
+use meridian_admin::tiering_service::TieringApi;
 use meridian_gateway::Gateway;
 use meridian_gateway::admission::auth_service::AuthService;
 use meridian_gateway::event_service::EventApi;
@@ -41,7 +43,7 @@ use meridian_stats::{StatsApi, StatsCollector};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 
 /// Service names for health checks. The empty name stands for the whole server.
-const HEALTH_SERVICE_NAMES: [&str; 18] = [
+const HEALTH_SERVICE_NAMES: [&str; 19] = [
     "",
     v1::event_service_server::SERVICE_NAME,
     v1::group_service_server::SERVICE_NAME,
@@ -50,6 +52,7 @@ const HEALTH_SERVICE_NAMES: [&str; 18] = [
     v1::cluster_service_server::SERVICE_NAME,
     v1::topology_service_server::SERVICE_NAME,
     v1::link_service_server::SERVICE_NAME,
+    v1::tiering_service_server::SERVICE_NAME,
     v1::access_service_server::SERVICE_NAME,
     v1::billing_service_server::SERVICE_NAME,
     v1::backup_service_server::SERVICE_NAME,
@@ -157,6 +160,9 @@ fn routes_with_dry_runs(admin: &Admin) -> Routes {
     let link_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         LinkServiceServer::new(LinkApi(admin.with_gateway(caller_gateway)))
     });
+    let tiering_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
+        TieringServiceServer::new(TieringApi(admin.with_gateway(caller_gateway)))
+    });
     let access_service = wrap_with_auth(gateway, admin, |admin, caller_gateway| {
         AccessServiceServer::new(AccessApi(admin.with_gateway(caller_gateway)))
     });
@@ -170,6 +176,7 @@ fn routes_with_dry_runs(admin: &Admin) -> Routes {
         .add_service(billing_service)
         .add_service(topology_service)
         .add_service(link_service)
+        .add_service(tiering_service)
         .add_service(schema_service)
         .add_service(cluster)
 }

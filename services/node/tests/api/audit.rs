@@ -150,6 +150,9 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let _ = owner.call_unary("TopologyService/FailBackRegion", v1::FailBackRegionRequest::default()).await;
     let trim_request = v1::TrimStreamRequest { stream: orders_stream_ref(), ..Default::default() };
     let _ = owner.call_unary("StreamService/TrimStream", trim_request).await;
+    let fill_request = v1::FillStreamRequest { stream: orders_stream_ref(), ..Default::default() };
+    let _ = owner.call_unary("TieringService/FillStream", fill_request).await;
+    let _ = owner.call_unary("TieringService/RotateTenantKey", v1::RotateTenantKeyRequest::default()).await;
     let settle_request =
         v1::SettleDeletionRequest { tenant: "default".into(), stream_id: 77, ..Default::default() };
     let _ = owner.call_unary("StreamService/SettleDeletion", settle_request).await;

@@ -52,6 +52,7 @@ async fn client_listener_serves_reflection_health_and_topology() {
         "meridian.v1.SearchService",
         "meridian.v1.StatsService",
         "meridian.v1.StreamService",
+        "meridian.v1.TieringService",
         "meridian.v1.TopologyService",
     ];
     assert_eq!(service_names, BTreeSet::from(expected_services));

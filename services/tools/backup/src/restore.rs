@@ -43,6 +43,7 @@ use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::residency::RestoreRegions;
 use crate::schema_id_shift::SchemaIdShift;
 use crate::schema_restore::SchemaRestorePlan;
+use crate::tiering::adapt_tiered_streams;
 use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback, homes, survival};
 
 /// Selects what to restore.
@@ -582,6 +583,11 @@ pub async fn plan_restore(
             .push(format!("{name} keeps one Kafka topic for each region; --merge would combine them"));
     }
     cluster_notes.extend(era_warnings);
+    let new_streams = streams.iter_mut().filter(|stream| stream.state == StreamRestoreState::Missing);
+    let new_settings: Vec<_> = new_streams.map(|stream| &mut stream.settings).collect();
+    cluster_notes.extend(
+        Box::pin(adapt_tiered_streams(&client.admin(), topology.active_feature_level, new_settings)).await,
+    );
     if !manifest.replication_factors.is_empty() {
         let current = Box::pin(read_replication_factors(&client.admin(), &topology)).await;
         cluster_notes.extend(replication_notes(&manifest.replication_factors, &manifest.region, &current));

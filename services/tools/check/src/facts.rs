@@ -3,8 +3,8 @@
 use meridian_connect::names::NodeNames;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
-    GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListShardsResponse, LogCompactionStatus, Node,
-    NodeCondition, Tenant, WorldRegion,
+    GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListBucketsResponse, ListShardsResponse,
+    LogCompactionStatus, Node, NodeCondition, Tenant, WorldRegion,
 };
 
 /// Everything collected about a cluster's regions and nodes.
@@ -18,6 +18,7 @@ pub struct ClusterDiagnostics {
     pub tenants: Vec<Tenant>,
     /// The log compaction of the streams that the caller may view, each with its `TENANT/STREAM`.
     pub compaction: Vec<(String, LogCompactionStatus)>,
+    pub buckets: ListBucketsResponse,
     /// Display names of the nodes.
     pub node_names: NodeNames,
 }

@@ -38,6 +38,8 @@ pub enum Check {
     Settings,
     /// Whether streams await the opt-in to log compaction, or have invalid compaction settings.
     Compaction,
+    /// Whether tiered streams have buckets, and uploads, erasure and key rotations keep up.
+    Tiering,
 }
 
 /// Severity of a finding.

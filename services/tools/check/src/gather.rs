@@ -59,6 +59,7 @@ pub async fn gather_cluster_diagnostics(
         nodes,
         tenants,
         compaction: Vec::new(),
+        buckets: Box::pin(admin.list_buckets()).await.unwrap_or_default(),
         node_names,
         overview,
     })

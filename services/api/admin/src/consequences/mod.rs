@@ -15,6 +15,7 @@ mod streams;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod tiers;
 
 use meridian_metadata::catalog::{Catalog, CommandOutcome};
 use meridian_types::Timestamp;
@@ -34,6 +35,7 @@ pub fn of_change_at(before: &Catalog, after: &Catalog, now: Timestamp) -> Vec<v1
     cluster::compare(change, &mut report);
     tenants::compare(change, &mut report);
     streams::compare(change, &mut report);
+    tiers::compare(change, &mut report);
     link_pause::compare(change, now, &mut report);
     schemas::compare(change, &mut report);
     access::compare(change, &mut report);

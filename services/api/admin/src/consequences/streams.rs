@@ -9,7 +9,7 @@ use meridian_metadata::catalog::{
 use meridian_types::home::StreamHome;
 use meridian_types::limits::{BATCH_BYTES, event_bytes, message_bytes};
 use meridian_types::settings::{
-    CleanupPolicy, CompactionPolicy, LogCompaction, Setting as _, SkipStalledAfter,
+    CleanupPolicy, CompactionPolicy, LogCompaction, Setting as _, SkipStalledAfter, TieringPolicy,
 };
 use meridian_types::{RegionId, StreamId, TenantId, counted, format_bytes, format_exact_duration};
 use meridian_wire::v1::consequence::Kind;
@@ -183,6 +183,14 @@ fn compare_settings(old: &StreamSettings, new: &StreamSettings, stream: &Object,
     }
     if old.deletion_protection && !new.deletion_protection {
         report.add(Kind::GuaranteeWeakened, stream, "no longer have deletion protection");
+    }
+    if TieringPolicy::from_labels(&old.labels).is_some() && TieringPolicy::from_labels(&new.labels).is_none()
+    {
+        report.add(
+            Kind::GuaranteeWeakened,
+            stream,
+            "no longer be tiered, so the disks must hold new events for the whole retention",
+        );
     }
     let skips_after =
         |settings: &StreamSettings| SkipStalledAfter::get(&settings.labels).map(|limit| limit.0);

@@ -24,6 +24,7 @@ pub async fn collect_metrics(admin: &Admin) {
     admin.update_at_risk_gauges().await;
     update_shard_gauges(admin);
     update_tenant_gauges(admin);
+    update_tier_gauges(admin);
     admin.update_address_gauges();
     admin.update_gap_metrics();
     update_group_gauges(admin).await;
@@ -47,6 +48,12 @@ fn update_tenant_gauges(admin: &Admin) {
         Some((TenantLabel { tenant }, u64::from(!domain.is_in_sync() || !survives_region_loss(&catalog))))
     });
     admin.metrics().tenant_out_of_sync.replace_series(series.collect());
+}
+
+fn update_tier_gauges(admin: &Admin) {
+    let catalog = admin.catalog().state();
+    let tiers = catalog.tiers().in_region(admin.shard_host().local_origin().region);
+    admin.metrics().tier_stored_bytes.set(saturating_i64(tiers.map(|tier| tier.object_bytes).sum::<u64>()));
 }
 
 /// Sets the shard and storage gauges. Shards that are placed only on other nodes do not count as damaged.

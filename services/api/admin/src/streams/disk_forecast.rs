@@ -5,6 +5,7 @@
 use futures::future::join_all;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::Timestamp;
+use meridian_types::settings::TieringPolicy;
 use meridian_wire::v1::NodeUsage;
 
 use crate::admin::Admin;
@@ -29,6 +30,31 @@ pub(super) struct StreamSizeAndRetention {
 }
 
 impl StreamSizeAndRetention {
+    /// Leaves out what the `current` local retention has evicted, and adds the limits of the `proposed` one.
+    pub fn on_disk(self, current: TieringPolicy, proposed: TieringPolicy, lane_count: u64) -> Self {
+        let [(age_ms, bytes), (max_age_ms, max_bytes)] = [current, proposed].map(|policy| {
+            (
+                policy.max_local_age.and_then(|age| u64::try_from(age.as_millis()).ok()),
+                policy.max_local_bytes_per_lane.map(|bytes| bytes.saturating_mul(lane_count)),
+            )
+        });
+        let lower = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
+        let mut local = Self {
+            max_age_ms: lower(self.max_age_ms, max_age_ms),
+            max_bytes: lower(self.max_bytes, max_bytes),
+            ..self
+        };
+        let local_age_ms = lower(age_ms, bytes.and_then(|bytes| self.estimate_growth_time_ms(bytes)));
+        let local_age_ms = local_age_ms.unwrap_or(u64::MAX).max(MIN_HISTORY_FOR_FORECAST_MS);
+        if local_age_ms < self.oldest_event_age_ms {
+            let bytes = u128::from(self.bytes_per_node) * u128::from(local_age_ms)
+                / u128::from(self.oldest_event_age_ms);
+            (local.bytes_per_node, local.oldest_event_age_ms) =
+                (u64::try_from(bytes).unwrap_or(u64::MAX), local_age_ms);
+        }
+        local
+    }
+
     /// Estimates how long the stream takes to grow by `bytes`. Returns `None` if its rate is unknown.
     fn estimate_growth_time_ms(&self, bytes: u64) -> Option<u64> {
         if self.bytes_per_node == 0 || self.oldest_event_age_ms < MIN_HISTORY_FOR_FORECAST_MS {
@@ -109,6 +135,19 @@ mod tests {
             max_age_ms,
             max_bytes,
         }
+    }
+
+    #[test]
+    fn only_the_local_retention_fills_a_disk() {
+        let local = |days: Option<u64>| TieringPolicy {
+            max_local_age: days.map(|days| std::time::Duration::from_millis(days * DAY_MS)),
+            ..TieringPolicy::default()
+        };
+        let days_until_full = |proposed_days| {
+            let usage = usage_with_limits(None, None).on_disk(local(Some(1)), local(proposed_days), 1);
+            usage.ms_until_disk_full(&disk(5, None)).map(|ms| ms / DAY_MS)
+        };
+        assert_eq!([Some(1), Some(5), Some(7), None].map(days_until_full), [None, None, Some(5), Some(5)]);
     }
 
     #[test]

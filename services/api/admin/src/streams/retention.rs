@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{CatalogChange, StreamRow, TrimTimes};
+use meridian_types::settings::TieringPolicy;
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, Timestamp};
 use meridian_wire::v1::get_retention_request::WhatIf;
 use meridian_wire::{ApiError, Reason, v1};
@@ -19,6 +20,7 @@ use crate::operate::diverged_mirrors::check_no_divergence;
 use crate::streams::disk_forecast;
 use crate::streams::disk_forecast::forecast_disk_full_time;
 use crate::streams::settings::parse_settings;
+use crate::tiering_messages::tiered_range;
 use meridian_gateway::cursors::parse_stream_cursor;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_gateway::subscribe::uneven_drops::record_newest_trimmed_hlcs;
@@ -257,7 +259,10 @@ impl Admin {
         self.check_serves_reads()?;
         let row = self.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
         let (state, now) = (self.catalog().state(), self.clock().now());
-        let policy = state.retention_policy(row.id, self.shard_host().local_origin().region);
+        let region = self.shard_host().local_origin().region;
+        let policy = state.retention_policy(row.id, region);
+        let tiering = state.tiering_policy(row.id, region).unwrap_or_default();
+        let mut proposed_tiering = tiering;
         let (retention_ms, bytes) =
             (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes_per_lane);
         let trim_cursor = policy.trim_cursor.clone().unwrap_or_else(|| Cursor::start(row.id));
@@ -271,8 +276,11 @@ impl Admin {
         match request.what_if {
             None => {}
             Some(WhatIf::Settings(settings)) => {
-                let (retention_ms, bytes) = parse_settings(Some(settings), &state)?
-                    .retention_ms_and_bytes_in(&self.local_node().region);
+                let settings = parse_settings(Some(settings), &state)?;
+                if state.tiers().store_id(region).is_some() {
+                    proposed_tiering = TieringPolicy::from_labels(&settings.labels).unwrap_or_default();
+                }
+                let (retention_ms, bytes) = settings.retention_ms_and_bytes_in(&self.local_node().region);
                 bounds = RetentionBounds::new(retention_ms, bytes, bounds.trim_before, now);
                 age_and_size_limits = Some((retention_ms, bytes));
             }
@@ -319,6 +327,7 @@ impl Admin {
                     max_bytes: max_lane_bytes
                         .map(|lane_bytes| lane_bytes.saturating_mul(lane_retention.len() as u64)),
                 };
+                let usage = usage.on_disk(tiering, proposed_tiering, lane_retention.len() as u64);
                 forecast_disk_full_time(self, usage, &row, now).await
             }
             None => None,
@@ -350,6 +359,7 @@ impl Admin {
                     kept_from: new_start_offset.0,
                     is_held: waits_for_mirroring && !lagging_regions.is_empty(),
                     unread_by: lagging_regions,
+                    tiered: state.tiers().lane(extent.lane, region).and_then(tiered_range),
                 }
             },
         );
@@ -365,6 +375,26 @@ impl Admin {
         })
     }
 
+    /// Returns the offset and receive time of a lane's first batch. Avoids the bucket if the catalog has them.
+    async fn first_batch_start(
+        &self,
+        extent: StoredLaneExtent,
+    ) -> Result<Option<(Offset, Timestamp)>, ApiError> {
+        if extent.start_offset >= extent.end_offset {
+            return Ok(None);
+        }
+        let catalog = self.catalog().state();
+        if let Some(tier) = catalog.tiers().lane(extent.lane, self.shard_host().local_origin().region)
+            && tier.events > 0
+            && tier.start == extent.start_offset
+            && tier.start.era() == tier.end.era()
+        {
+            return Ok(Some((tier.start, tier.first_hlc.time())));
+        }
+        let batch = ignore_damage(self.batch_at(extent.lane, extent.start_offset).await)?;
+        Ok(batch.map(|batch| (batch.base_offset, batch.received_at)))
+    }
+
     async fn lane_retention_effect(
         &self,
         stored_range: StoredLaneExtent,
@@ -372,11 +402,7 @@ impl Admin {
         now: Timestamp,
     ) -> Result<LaneRetentionEffect, ApiError> {
         let lane = stored_range.lane;
-        let first_batch = if stored_range.start_offset < stored_range.end_offset {
-            ignore_damage(self.batch_at(lane, stored_range.start_offset).await)?
-        } else {
-            None
-        };
+        let first_batch = self.first_batch_start(stored_range).await?;
         let trim_offset = bounds
             .trim_before
             .as_ref()
@@ -396,7 +422,7 @@ impl Admin {
         let mut new_start_offset =
             self.start_offset_after_drop(stored_range, trim_offset.max(size_offset)).await?;
         if let Some(expire_before) = bounds.expire_before
-            && first_batch.is_none_or(|batch| batch.received_at < expire_before)
+            && first_batch.is_none_or(|(_, received_at)| received_at < expire_before)
         {
             new_start_offset =
                 new_start_offset.max(self.first_offset_since(stored_range, expire_before).await?);
@@ -410,13 +436,13 @@ impl Admin {
             false => None,
         };
         // Clients of release 0.3.0 would count a jump between eras before the first batch as stored events.
-        let start_offset = first_batch.map_or(stored_range.start_offset, |batch| {
-            start_in_era_of(stored_range.start_offset, batch.base_offset)
+        let start_offset = first_batch.map_or(stored_range.start_offset, |(base_offset, _)| {
+            start_in_era_of(stored_range.start_offset, base_offset)
         });
         new_start_offset = new_start_offset.max(start_offset);
         Ok(LaneRetentionEffect {
             stored_range: StoredLaneExtent { start_offset, ..stored_range },
-            oldest_event_time: first_batch.map(|first_batch| first_batch.received_at),
+            oldest_event_time: first_batch.map(|(_, received_at)| received_at),
             new_start_offset,
             newest_dropped_event_time,
         })

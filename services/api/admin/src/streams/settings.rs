@@ -5,10 +5,10 @@ use std::time::Duration;
 use meridian_metadata::catalog::{Catalog, StreamSettings};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::settings::{
-    CleanupPolicy, DeleteRetention, Labels, LogCompaction, MaxCompactionLag, MaxMessageBytes,
-    MinCompactionLag, Setting, SkipStalledAfter,
+    CleanupPolicy, DeleteRetention, Labels, LocalRetention, LocalRetentionBytes, LogCompaction,
+    MaxCompactionLag, MaxMessageBytes, MinCompactionLag, Setting, SkipStalledAfter, TieringPolicy,
 };
-use meridian_types::{RegionName, format_exact_duration, listed};
+use meridian_types::{RegionName, format_bytes, format_exact_duration, listed};
 use meridian_wire::{ApiError, Reason, v1};
 
 /// Minimum retention time. A smaller value usually means that the caller mistook the unit.
@@ -80,7 +80,25 @@ fn validate_settings(
     MaxMessageBytes::validate(&settings.labels).map_err(invalid_argument)?;
     SkipStalledAfter::validate(&settings.labels).map_err(invalid_argument)?;
     LogCompaction::validate(&settings.labels).map_err(invalid_argument)?;
+    check_local_retention(&settings).map_err(invalid_argument)?;
     Ok(settings.try_into()?)
+}
+
+/// A region's override may be below the local retention. That region then deletes events before it would evict them.
+fn check_local_retention(settings: &v1::StreamSettings) -> Result<(), String> {
+    LocalRetention::validate(&settings.labels)?;
+    LocalRetentionBytes::validate(&settings.labels)?;
+    let policy = TieringPolicy::from_labels(&settings.labels).unwrap_or_default();
+    let ages = policy.max_local_age.zip(settings.retention_ms.map(Duration::from_millis));
+    let [local, total] = match (ages, policy.max_local_bytes_per_lane.zip(settings.retention_bytes)) {
+        (Some((local, total)), _) if local > total => [local, total].map(format_exact_duration),
+        (_, Some((local, total))) if local > total => [local, total].map(format_bytes),
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "the local retention ({local}) exceeds the stream's retention ({total}), which covers both the disks and the \
+         bucket; lower the local retention, or raise the retention"
+    ))
 }
 
 /// Stores a field in its label, and validates it. A label without its field stays unchecked, as in earlier releases.
@@ -98,6 +116,11 @@ fn store_settings_as_labels(settings: &mut v1::StreamSettings) -> Result<(), Api
     store_field(settings.delete_retention_ms.map(DeleteRetention), &mut settings.labels)?;
     store_field(settings.min_compaction_lag_ms.map(MinCompactionLag), &mut settings.labels)?;
     store_field(settings.max_compaction_lag_ms.map(MaxCompactionLag), &mut settings.labels)?;
+    store_field(
+        settings.local_retention_ms.map(Duration::from_millis).map(LocalRetention),
+        &mut settings.labels,
+    )?;
+    store_field(settings.local_retention_bytes.map(LocalRetentionBytes), &mut settings.labels)?;
     let (compact, delete) = match v1::CleanupPolicy::try_from(settings.cleanup_policy) {
         Ok(v1::CleanupPolicy::Unspecified) => return Ok(()),
         Ok(v1::CleanupPolicy::Delete) => (false, true),
@@ -207,6 +230,28 @@ mod tests {
         assert_eq!(validate(MaxCompactionLag::LABEL, Some(5)).unwrap(), "5");
         assert!(validate(MaxCompactionLag::LABEL, Some(0)).unwrap_err().message.contains("expected 1 to"));
         assert!(validate(LogCompaction::LABEL, None).unwrap_err().message.contains("on or off"));
+    }
+
+    #[test]
+    fn local_retention_is_at_most_the_total() {
+        let validate = |local_retention_ms, local_retention_bytes| {
+            let settings = v1::StreamSettings {
+                partitions: 1,
+                retention_ms: Some(60_000),
+                retention_bytes: Some(9),
+                local_retention_ms,
+                local_retention_bytes,
+                ..Default::default()
+            };
+            validate_settings(Some(settings), &[]).map_err(|error| error.message)
+        };
+        assert_eq!(validate(Some(60_000), Some(9)).unwrap().labels.len(), 2);
+        assert!(validate(Some(u64::MAX / 2), Some(0)).is_ok());
+        assert!(
+            validate(Some(120_000), None).unwrap_err().contains("(2m) exceeds the stream's retention (1m)")
+        );
+        assert!(validate(None, Some(10)).unwrap_err().contains("exceeds"));
+        assert!(validate(Some(u64::MAX), None).unwrap_err().contains("expected 0 to"));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use meridian_metadata::catalog::{
     StreamSettings, UpdateStream,
 };
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
+use meridian_types::settings::TieringPolicy;
 use meridian_types::{NodeId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
@@ -58,6 +59,9 @@ impl StreamApi {
         requested_settings: Option<v1::StreamSettings>,
     ) -> Result<StreamSettings, ApiError> {
         let settings = parse_settings(requested_settings, &self.0.catalog().state())?;
+        if TieringPolicy::from_labels(&settings.labels).is_some() {
+            self.0.gateway().raise_feature_level(FeatureLevel::V0_4).await?;
+        }
         if settings.required_feature_level() > FeatureLevel::Initial {
             self.0.gateway().raise_feature_level(settings.required_feature_level()).await?;
         }

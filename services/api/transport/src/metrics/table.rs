@@ -218,6 +218,8 @@ metrics! {
         tier_read_bytes: Counter, "Bytes of events that this node read from segments";
         tier_uploaded_bytes: Counter, "Bytes of segments that this node uploaded";
         tier_filled_bytes: Counter, "Bytes of events that this node copied from other regions into the bucket";
+        tier_evicted_events: Counter, "Events that were removed from this node's disk, and remain in the bucket";
+        tier_evicted_bytes: Counter, "Bytes that were removed from this node's disk, and remain in the bucket";
         tier_commits: Counter, "Manifests that this node committed to the catalog";
         tier_repaired_objects: Counter, "Lost or damaged objects that this node replaced";
         tier_deleted_objects: Counter, "Objects that this node deleted from the bucket";

@@ -28,6 +28,8 @@ mod schema_registry;
 mod shard_sets;
 #[path = "stream_restores_tests.rs"]
 mod stream_restores_tests;
+#[path = "tiers_tests.rs"]
+mod tiers_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -31,7 +31,7 @@ const (
 )
 
 // Proto files of the public API, including their imports.
-var protoFiles = []string{"common", "events", "streams", "groups", "queues", "access", "cluster", "terms", "invoice", "usage", "billing", "topology", "links", "schemas", "stats", "search", "dry_run"}
+var protoFiles = []string{"common", "events", "streams", "groups", "queues", "access", "cluster", "terms", "invoice", "usage", "billing", "topology", "links", "tiering", "schemas", "stats", "search", "dry_run"}
 
 func main() {
 	log.SetFlags(0)

@@ -16,6 +16,7 @@ mod shards;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod tiering;
 
 use meridian_connect::names::is_loopback_endpoint;
 
@@ -31,6 +32,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         tenants::check_survival,
         disks::check_data_integrity,
         compaction::check_compaction,
+        tiering::check_tiering,
     ];
     let readiness_checks = [
         quorum::check_quorum,

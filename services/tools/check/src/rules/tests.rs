@@ -8,8 +8,8 @@ use meridian_sdk::v1::log_compaction_status::State::{Active, AwaitingOptIn, Off}
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::{
     Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Link,
-    ListShardsResponse, LogCompactionStatus, Node, NodeCondition, NodeUsage, Rate, RegionSample, Shard,
-    SurvivalStatus, Tenant, UnreachedAddress, WorldLink, WorldRegion,
+    ListBucketsResponse, ListShardsResponse, LogCompactionStatus, Node, NodeCondition, NodeUsage, Rate,
+    RegionBucket, RegionSample, Shard, SurvivalStatus, Tenant, UnreachedAddress, WorldLink, WorldRegion,
 };
 
 use super::super::facts::{
@@ -130,6 +130,7 @@ fn healthy_cluster() -> ClusterDiagnostics {
         },
         regions: REGIONS.iter().map(region_facts).collect(),
         compaction: Vec::new(),
+        buckets: ListBucketsResponse::default(),
         node_names: NodeNames::new(None, &node_infos),
         nodes,
     }
@@ -591,4 +592,30 @@ fn manual_links_resolve() {
         }
     }
     assert!(link_count > CASES.len());
+}
+
+#[test]
+fn reports_missing_buckets_and_tiering_faults() {
+    let mut facts = healthy_cluster();
+    let region = facts.nodes[0].topology_entry.region.clone();
+    facts.buckets.regions.push(RegionBucket { region, ..RegionBucket::default() });
+    assert_eq!(super::tiering::check_tiering(&facts), []);
+    facts.buckets.regions[0].tiered_streams = 2;
+    facts.nodes[0].report.as_mut().unwrap().response.metrics = [
+        "meridian_tier_store_usable 0",
+        "meridian_tier_damaged_objects{stream=\"a\"} 3",
+        "meridian_tier_upload_lag_seconds{stream=\"a\"} 3",
+    ]
+    .join("\n");
+    let findings = super::tiering::check_tiering(&facts);
+    let found: Vec<_> =
+        findings.iter().map(|finding| (finding.verdict, finding.description.as_str())).collect();
+    assert_eq!(
+        found,
+        [
+            (Warning, "no bucket is in use, so the disks hold all events of 2 tiered streams"),
+            (Problem, "the bucket is unusable"),
+            (Problem, "objects are lost or damaged for 1 stream")
+        ]
+    );
 }

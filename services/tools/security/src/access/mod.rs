@@ -8,6 +8,7 @@ mod kafka_defaults;
 pub mod service_account;
 mod survival;
 pub mod tenant;
+mod tenant_keys;
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::kafka_defaults::{self, KafkaDefaultsArgs};
 use super::survival::{SurvivalArgs, describe_survival};
-use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion};
+use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion, tenant_keys};
 
 /// Tenant commands.
 #[derive(Debug, Subcommand)]
@@ -26,6 +26,11 @@ pub enum Command {
     /// Delete a tenant, including its quota and grants. Fails if the tenant has streams. The tenant's organisation is
     /// still billed for past usage.
     Delete(DeleteArgs<TenantArgs>),
+    /// Show the version of the key that protects a tenant's tiered events in each region.
+    Keys(tenant_keys::ShowKeysArgs),
+    /// Replace the key that protects a tenant's tiered events in every region, and delete the old key. Segments are not
+    /// rewritten, and reads and uploads continue.
+    RotateKey(tenant_keys::RotateKeyArgs),
     /// Manage home tenants. A principal's home tenant is used for requests that do not name a tenant, including all
     /// Kafka requests.
     #[command(subcommand)]
@@ -223,6 +228,8 @@ pub async fn run(command: Command) -> CommandOutcome {
     match command {
         Command::Update(args) => return update_tenant(args).await,
         Command::Create(args) => return create_tenant(args).await,
+        Command::Keys(args) => return tenant_keys::show_keys(args).await,
+        Command::RotateKey(args) => return Box::pin(tenant_keys::rotate_key(args)).await,
         Command::Delete(DeleteArgs {
             command_args: TenantArgs { name, connection, change },
             ignore_not_found,

@@ -286,6 +286,7 @@ impl ClusterService for Node {
                 kept_from: first_retained_offset.max(first_untrimmed_offset),
                 unread_by: vec![],
                 is_held: false,
+                tiered: None,
             }
         });
         let retention = match &what_if {

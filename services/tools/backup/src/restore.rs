@@ -16,6 +16,8 @@ mod forecast;
 mod limits;
 #[path = "restore_offsets.rs"]
 mod offsets;
+#[path = "restore_tiering.rs"]
+mod tiering;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,6 +30,7 @@ use meridian_types::{Cursor, Partition, StreamId};
 pub use self::execution::{RestoreSummary, execute_restore};
 pub use self::forecast::forecast_rejections;
 use self::offsets::ExactPlanner;
+use self::tiering::adapt_tiered_streams;
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
 use crate::cluster_settings::{
@@ -43,7 +46,6 @@ use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::residency::RestoreRegions;
 use crate::schema_id_shift::SchemaIdShift;
 use crate::schema_restore::SchemaRestorePlan;
-use crate::tiering::adapt_tiered_streams;
 use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback, homes, survival};
 
 /// Selects what to restore.

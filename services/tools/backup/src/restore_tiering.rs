@@ -8,7 +8,7 @@ use meridian_types::{counted, listed};
 
 /// Removes the local retention of new streams if the cluster would reject it. Returns a note if some disks must hold
 /// all events of a tiered stream.
-pub(crate) async fn adapt_tiered_streams(
+pub(super) async fn adapt_tiered_streams(
     admin: &Admin,
     feature_level: u32,
     mut streams: Vec<&mut v1::StreamSettings>,

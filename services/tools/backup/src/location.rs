@@ -6,16 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use meridian_bucket::{S3Client, S3Settings, upload_payload};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, GetRange, ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, PutPayload};
 
 use crate::BackupError;
-use crate::s3::{S3Client, S3Settings};
 
 const S3_SCHEME: &str = "s3://";
-/// Uploads are split into chunks of this size, so that a slow connection still shows progress.
-const UPLOAD_CHUNK_BYTES: usize = 128 * 1024;
 /// An entry that a file system may create in an otherwise empty directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
@@ -147,13 +145,13 @@ impl BackupLocation {
     /// Writes an object, replacing any with the same name. Intended for content-addressed objects, for which a repeated
     /// write is harmless.
     pub(crate) async fn write(&self, name: &str, parts: Vec<Bytes>) -> Result<(), BackupError> {
-        let payload = PutPayload::from_iter(parts.into_iter().flat_map(split_into_chunks));
+        let payload = upload_payload(parts);
         self.put(name, payload, PutMode::Overwrite).await.map_err(self.store_error_mapper("write", name))
     }
 
     /// Creates an object. Returns `false` if it already exists with different content.
     pub(crate) async fn write_if_absent(&self, name: &str, bytes: Bytes) -> Result<bool, BackupError> {
-        let payload = PutPayload::from_iter(split_into_chunks(bytes.clone()));
+        let payload = upload_payload(vec![bytes.clone()]);
         match self.put(name, payload, PutMode::Create).await {
             Ok(()) => Ok(true),
             // Identical content counts as success, because an interrupted attempt of this call may have written the
@@ -198,10 +196,4 @@ impl BackupLocation {
         let names = names.filter_map(|path| path.filename());
         Ok(names.filter(|name| *name != LOST_AND_FOUND).map(str::to_owned).next())
     }
-}
-
-fn split_into_chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
-    std::iter::from_fn(move || {
-        (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(UPLOAD_CHUNK_BYTES)))
-    })
 }

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -14,55 +14,75 @@ use http_body::{Body, Frame, SizeHint};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use meridian_tls::{ClientTls, HttpDialer, TlsFiles};
-use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse,
     HttpResponseBody, HttpService,
 };
+use object_store::{ClientOptions, PutPayload};
 use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
-/// Creates HTTP clients for the `object_store` crate.
+/// Uploads are split into chunks of this size, so that a slow connection still shows progress.
+const UPLOAD_CHUNK_BYTES: usize = 128 * 1024;
+
+/// Concatenates `parts`, without copying them, into the body of an upload.
+pub fn upload_payload(parts: Vec<Bytes>) -> PutPayload {
+    parts.into_iter().flat_map(split_into_chunks).collect()
+}
+
+fn split_into_chunks(mut bytes: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        (!bytes.is_empty()).then(|| bytes.split_to(bytes.len().min(UPLOAD_CHUNK_BYTES)))
+    })
+}
+
+/// Sends the `object_store` crate's requests over plain HTTP or TLS, according to their scheme.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreHttpConnector {
-    /// The TLS dialer, or the reason why the trusted CAs could not be read.
-    tls_dialer: Result<HttpDialer, String>,
+    /// The client for plain HTTP, which instance and pod credential endpoints use even when the store uses TLS.
+    plain_client: PooledClient,
+    /// The TLS client, or the reason why the trusted CAs could not be read.
+    tls_client: OnceLock<Result<PooledClient, String>>,
+    ca_file: Option<PathBuf>,
     /// How long a transfer may make no progress before it times out.
     idle_timeout: Duration,
 }
 
+type PooledClient = Client<HttpDialer, RequestBody>;
+
+fn pooled_client(tls: Option<ClientTls>, connect_timeout: Duration) -> PooledClient {
+    Client::builder(TokioExecutor::new()).build(HttpDialer::new(tls, connect_timeout))
+}
+
 impl StoreHttpConnector {
-    /// Creates a connector that trusts the CAs in `ca_file`, or else the system's CAs. If `needs_tls` is false, a
-    /// failure to read the CAs is deferred until an `https://` request is made.
+    /// Creates a connector that trusts the CAs in `ca_file`, or else the system's CAs. If `needs_tls` is false, the CAs
+    /// are not read until an `https://` request is made.
     pub fn new(needs_tls: bool, ca_file: Option<PathBuf>, idle_timeout: Duration) -> Result<Self, String> {
-        let tls_dialer = match ClientTls::read(TlsFiles { ca: ca_file, ..TlsFiles::default() }) {
-            Ok(tls_dialer) => Ok(HttpDialer::new(Some(tls_dialer.for_http1()), idle_timeout)),
-            Err(error) if needs_tls => return Err(error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        Ok(Self { tls_dialer, idle_timeout })
+        let plain_client = pooled_client(None, idle_timeout);
+        let connector = Self { plain_client, tls_client: OnceLock::new(), ca_file, idle_timeout };
+        if needs_tls {
+            connector.tls_client()?;
+        }
+        Ok(connector)
+    }
+
+    fn tls_client(&self) -> Result<&PooledClient, String> {
+        let client = self.tls_client.get_or_init(|| {
+            let files = TlsFiles { ca: self.ca_file.clone(), ..TlsFiles::default() };
+            let tls = ClientTls::read(files).map_err(|error| error.to_string())?;
+            Ok(pooled_client(Some(tls.for_http1()), self.idle_timeout))
+        });
+        client.as_ref().map_err(String::clone)
     }
 }
 
 impl HttpConnector for StoreHttpConnector {
     fn connect(&self, _options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = |dialer: HttpDialer| Client::builder(TokioExecutor::new()).build(dialer);
-        let (plain_client, tls_client) =
-            (client(HttpDialer::new(None, self.idle_timeout)), self.tls_dialer.clone().map(client));
-        Ok(HttpClient::new(StoreHttpService { plain_client, tls_client, idle_timeout: self.idle_timeout }))
+        Ok(HttpClient::new(self.clone()))
     }
 }
 
-/// Sends each request over plain HTTP or TLS, according to its scheme.
-#[derive(Debug)]
-struct StoreHttpService {
-    /// The client for plain HTTP, which instance and pod credential endpoints use even when the store uses TLS.
-    plain_client: Client<HttpDialer, RequestBody>,
-    tls_client: Result<Client<HttpDialer, RequestBody>, String>,
-    idle_timeout: Duration,
-}
-
-impl HttpService for StoreHttpService {
+impl HttpService for StoreHttpConnector {
     fn call<'life0, 'async_trait>(
         &'life0 self,
         request: HttpRequest,
@@ -72,12 +92,11 @@ impl HttpService for StoreHttpService {
         Self: 'async_trait,
     {
         Box::pin(async move {
-            let client = match (request.uri().scheme_str(), &self.tls_client) {
-                (Some("http"), _) => &self.plain_client,
-                (_, Ok(tls)) => tls,
-                (_, Err(reason)) => {
-                    return Err(HttpError::new(HttpErrorKind::Unknown, io::Error::other(reason.clone())));
-                }
+            let client = match request.uri().scheme_str() {
+                Some("http") => &self.plain_client,
+                _ => self
+                    .tls_client()
+                    .map_err(|reason| HttpError::new(HttpErrorKind::Unknown, io::Error::other(reason)))?,
             };
             let last_activity_at = Arc::new(Mutex::new(Instant::now()));
             let request = request.map(|body| RequestBody { body, last_activity: last_activity_at.clone() });

@@ -8,10 +8,11 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, Checksum};
 use object_store::path::Path;
 use object_store::{ObjectStore as _, PutOptions, PutPayload, PutResult, RetryConfig};
 
+use crate::credentials::environment_variables;
 use crate::http::StoreHttpConnector;
 
 /// The S3 settings: the non-empty `AWS_…` environment variables, by name.
-pub(crate) struct S3Settings(BTreeMap<String, String>);
+pub struct S3Settings(BTreeMap<String, String>);
 
 /// The supported sources of credentials, each given as the environment variables that it requires. If no source has all
 /// its variables set, the S3 library would query the default instance metadata address.
@@ -25,7 +26,7 @@ const CREDENTIAL_SOURCES: [&[&str]; 5] = [
 
 /// A client that adds a checksum to uploads, because a bucket with Object Lock requires one. It omits the checksum if
 /// the store does not support it.
-pub(crate) struct S3Client {
+pub struct S3Client {
     /// The client without the default checksum.
     pub store: AmazonS3,
     checksum_store: AmazonS3,
@@ -64,11 +65,10 @@ fn may_be_unsupported_checksum(error: &object_store::Error) -> bool {
 
 impl S3Settings {
     pub fn from_env() -> Self {
-        let env_vars = std::env::vars_os();
-        Self::new(env_vars.filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())))
+        Self::new(environment_variables())
     }
 
-    fn new(variables: impl Iterator<Item = (String, String)>) -> Self {
+    pub(crate) fn new(variables: impl Iterator<Item = (String, String)>) -> Self {
         Self(variables.filter(|(name, value)| name.starts_with("AWS_") && !value.is_empty()).collect())
     }
 
@@ -78,6 +78,19 @@ impl S3Settings {
 
     /// Builds the client. It connects at its first request.
     pub fn client(&self, bucket: &str, timeout: Duration) -> Result<S3Client, String> {
+        self.client_with_retries(
+            bucket,
+            timeout,
+            RetryConfig { retry_timeout: timeout, ..RetryConfig::default() },
+        )
+    }
+
+    pub(crate) fn client_with_retries(
+        &self,
+        bucket: &str,
+        timeout: Duration,
+        retry_config: RetryConfig,
+    ) -> Result<S3Client, String> {
         if !self.has_credentials() {
             let credential_sources_text = CREDENTIAL_SOURCES.map(|names| names.join(" with ")).join(", ");
             return Err(format!(
@@ -101,7 +114,6 @@ impl S3Settings {
         let needs_tls = !endpoint.is_some_and(|url| url.starts_with("http://"));
         let connector =
             StoreHttpConnector::new(needs_tls, self.0.get("AWS_CA_BUNDLE").map(Into::into), timeout)?;
-        let retry_config = RetryConfig { retry_timeout: timeout, ..RetryConfig::default() };
         let builder =
             builder.with_bucket_name(bucket).with_http_connector(connector).with_retry(retry_config);
         let store = builder.clone().build().map_err(|error| error.to_string())?;
@@ -114,13 +126,12 @@ impl S3Settings {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-    use std::net::TcpListener;
-    use std::sync::mpsc::{Receiver, channel};
+    use std::sync::mpsc::Receiver;
 
     use meridian_tls::{CertificateAuthority, ValidityPeriod};
 
     use super::*;
+    use crate::mock_server::start_mock_server;
 
     const CREDENTIALS: &str =
         r#"{"AccessKeyId":"ROLE","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}"#;
@@ -132,41 +143,25 @@ mod tests {
     /// Starts a loopback mock of the store and both credential services. Returns its URL and the request heads in lower
     /// case.
     fn mock_server() -> (String, Receiver<String>) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let url = format!("http://{}", listener.local_addr().unwrap());
-        let (request_heads, received_heads) = channel();
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let mut reader = BufReader::new(&stream);
-                let lines = reader.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty());
-                let request_head = lines.collect::<Vec<_>>().join("\n").to_lowercase();
-                let content_length =
-                    request_head.lines().find_map(|line| line.strip_prefix("content-length: "));
-                reader
-                    .read_exact(&mut vec![0; content_length.map_or(0, |text| text.parse().unwrap())])
-                    .unwrap();
-                let path = request_head.split(' ').nth(1).unwrap_or_default();
-                let has_checksum = request_head.contains("x-amz-checksum-sha256");
-                let status = match (path, has_checksum) {
-                    ("/bucket/unsupported" | "/bucket/corrupted", true) | ("/bucket/denied", false) => {
-                        "400 Bad Request"
-                    }
-                    ("/bucket/denied", true) => "403 Forbidden",
-                    _ => "200 OK",
-                };
-                let body = match path {
-                    "/bucket/corrupted" => "<Code>BadDigest</Code>",
-                    "/latest/api/token" => "session",
-                    "/latest/meta-data/iam/security-credentials/" => "role",
-                    "/latest/meta-data/iam/security-credentials/role" | "/pod" => CREDENTIALS,
-                    _ => "",
-                };
-                let _ = request_heads.send(request_head);
-                let headers = format!("Connection: close\r\nETag: \"1\"\r\nContent-Length: {}", body.len());
-                let _ = write!(&stream, "HTTP/1.1 {status}\r\n{headers}\r\n\r\n{body}");
-            }
-        });
-        (url, received_heads)
+        start_mock_server(|request_head| {
+            let path = request_head.split(' ').nth(1).unwrap_or_default();
+            let has_checksum = request_head.contains("x-amz-checksum-sha256");
+            let status = match (path, has_checksum) {
+                ("/bucket/unsupported" | "/bucket/corrupted", true) | ("/bucket/denied", false) => {
+                    "400 Bad Request"
+                }
+                ("/bucket/denied", true) => "403 Forbidden",
+                _ => "200 OK",
+            };
+            let body = match path {
+                "/bucket/corrupted" => "<Code>BadDigest</Code>",
+                "/latest/api/token" => "session",
+                "/latest/meta-data/iam/security-credentials/" => "role",
+                "/latest/meta-data/iam/security-credentials/role" | "/pod" => CREDENTIALS,
+                _ => "",
+            };
+            (status, body)
+        })
     }
 
     /// Builds a client that ignores the process environment. Every address, including the credential fallback, points

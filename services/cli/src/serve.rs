@@ -72,6 +72,7 @@ fn to_serve_failure(error: ServeError) -> CommandFailure {
         }
         ServeError::DataDir(_)
         | ServeError::Listen { .. }
+        | ServeError::MasterKeys(_)
         | ServeError::FdLimit(_)
         | ServeError::Bootstrap(_) => CommandExitCode::BadInput,
         _ => CommandExitCode::Rejected,

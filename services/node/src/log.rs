@@ -25,13 +25,14 @@ pub enum LogInitError {
 /// The level is invalid, or logging is already initialised.
 pub fn init(log: &LogSection) -> Result<(), LogInitError> {
     check_log_filter(&log.level).map_err(LogInitError::InvalidLevel)?;
-    // Limit openraft to errors unless `log.level` names it, because it logs failed heartbeats twice a second and the
-    // node already reports unreachable regions.
-    let filter_directives = if log.level.contains("openraft") {
-        log.level.clone()
-    } else {
-        format!("{},openraft=error", log.level)
-    };
+    // Limit these libraries to errors unless `log.level` names them. They log every failed heartbeat and every retry,
+    // and the node already reports unreachable regions and buckets.
+    let mut filter_directives = log.level.clone();
+    for library in ["openraft", "object_store"] {
+        if !log.level.contains(library) {
+            filter_directives += &format!(",{library}=error");
+        }
+    }
     let unknown_log_targets = unknown_log_targets(&log.level);
     // Make sure that the warning about unknown targets is not filtered out.
     let filter_directives = if unknown_log_targets.is_empty() {

@@ -22,6 +22,7 @@ mod routes;
 mod runtime;
 mod schema_registry;
 mod storage;
+mod tiering;
 mod usage_reports;
 mod volume_mark;
 mod waiting;
@@ -39,6 +40,7 @@ use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::{CatalogHandle, DiskProgress};
 use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
 use meridian_region::{BootstrapError, Region, RegionAgent, wait_until_region_restored};
+use meridian_segments::MasterKeys;
 use meridian_shard::ShardHost;
 use meridian_stats::StatsCollector;
 use meridian_storage::DiskIdentity;
@@ -91,6 +93,8 @@ struct Node {
     /// Dials other nodes for requests that clients are waiting for.
     client_request_dialer: Arc<PeerDialer>,
     tls: NodeTls,
+    /// `None` if the node has no bucket.
+    master_keys: Option<MasterKeys>,
     token_verifier: meridian_oidc::TokenVerifier,
     metrics: Arc<Metrics>,
     /// Recent sync latencies of the volume's disk.
@@ -188,6 +192,7 @@ async fn run_components(
     data_dir: &DataDir,
     stop_token: CancellationToken,
 ) -> Result<(), ServeError> {
+    let master_keys = config.load_master_keys()?;
     tokio::spawn(tls.clone().run_reload_loop());
     let listeners = Listeners::bind(&config).await?;
     let local_node = NodeIdentity {
@@ -201,6 +206,7 @@ async fn run_components(
     tracing::info!(node = %local_node.node, region = %local_node.region, disk = %local_node.disk, boot = %local_node.boot_number, "starting");
     let (mut raft_groups, mut node, agent) =
         RaftGroups::start(config, local_node, data_dir, tls, clock).await?;
+    node.master_keys = master_keys;
     let telemetry = Telemetry::start(&node.config, &node.local_node, &node.catalog, &node.metrics);
     node.step_tracer = telemetry.step_tracer();
 
@@ -357,6 +363,12 @@ async fn serve_shards(
     tasks.spawn(compaction.clone().run(check_interval));
     tasks.spawn(run_horizon_coordinator(compaction.clone(), check_interval));
     tasks.spawn(run_compactor(admin.gateway().clone()));
+    if node.config.tiering.url.is_some() {
+        tasks.spawn(meridian_tiering::run_tiering(
+            admin.gateway().clone(),
+            tiering::tiering_settings(&node.config),
+        ));
+    }
     let (config, metrics) = (node.config.clone(), node.metrics.clone());
     tasks.spawn(memory::run_memory_bound_metric_loop(config, node.catalog.clone(), metrics));
     let mut client_servers = ClientServers::start(node, admin.clone(), stats, listeners).await?;

@@ -66,7 +66,11 @@ fn find_config_problems(file: &Path) -> Vec<String> {
             problems.push(format!("{file}: invalid TLS configuration for the {listener} listener: {error}"));
         }
     }
-    for warning in config.auth.warnings() {
+    let tiering_warnings = config.check_tiering_files().unwrap_or_else(|error| {
+        problems.push(format!("{file}: {error}"));
+        Vec::new()
+    });
+    for warning in config.auth.warnings().into_iter().chain(tiering_warnings) {
         eprintln!("warning: {file}: {warning}");
     }
     // A host that is missing from the certificate is only a warning, because a proxy in front of the listener may

@@ -5,7 +5,7 @@ use serde::Serialize;
 use super::{
     AuthSection, ClusterSection, ConsoleSection, KafkaSection, LimitsSection, ListenSection, LogSection,
     NodeConfig, NodeSection, PlacementSection, RaftSection, RuntimeSection, StorageSection, TelemetrySection,
-    TlsSection, WanRoundTripTable,
+    TieringSection, TlsSection, WanRoundTripTable,
 };
 
 /// Like [`NodeConfig`], but also serialises the sections that have only default values.
@@ -20,6 +20,8 @@ struct EffectiveConfig<'a> {
     kafka: &'a KafkaSection,
     limits: &'a LimitsSection,
     storage: &'a StorageSection,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tiering: Option<&'a TieringSection>,
     raft: &'a RaftSection,
     placement: &'a PlacementSection,
     wan: &'a WanRoundTripTable,
@@ -45,6 +47,7 @@ impl NodeConfig {
             kafka,
             limits,
             storage,
+            tiering,
             raft,
             placement,
             wan,
@@ -63,6 +66,7 @@ impl NodeConfig {
             kafka,
             limits,
             storage,
+            tiering: tiering.url.is_some().then_some(tiering),
             raft,
             placement,
             wan,

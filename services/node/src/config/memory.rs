@@ -8,7 +8,7 @@ use meridian_reads::reads::TOTAL_DIGEST_MEMORY_BYTES;
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 
 use super::telemetry::MAX_TRACE_QUEUE_BYTES;
-use super::{ByteSize, NodeConfig};
+use super::{ByteSize, NodeConfig, TieringSection};
 
 /// Fixed overhead: code, threads, the catalog, RocksDB's internal structures and memory retained by the allocator.
 const BASE_MEMORY_BYTES: u64 = 192 << 20;
@@ -87,6 +87,8 @@ impl NodeConfig {
     ///   additional connection to each other node of the source region;
     /// - the caches of volume reads, and volume reads for nodes in other regions;
     /// - frames fetched to repair damaged ones;
+    /// - log compaction's key table;
+    /// - with a bucket, its cache and the segments being read and written;
     /// - with tracing enabled, batches and spans queued for the collector.
     pub fn memory_upper_bound(&self) -> ByteSize {
         self.memory_upper_bound_for(self.configured_cluster_size())
@@ -152,10 +154,19 @@ impl NodeConfig {
             remote_node_count.saturating_mul(MEMORY_BYTES_PER_REMOTE_NODE),
             self.storage.max_round_bytes.0.saturating_mul(2),
             REPAIR_MEMORY_BYTES,
+            limits.internal.key_table_bytes,
+            tiering_memory_bytes(&self.tiering),
             if self.telemetry.traces { TRACING_MEMORY_BYTES } else { 0 },
         ];
         ByteSize(memory_bytes_by_component.into_iter().fold(0, u64::saturating_add))
     }
+}
+
+fn tiering_memory_bytes(tiering: &TieringSection) -> u64 {
+    if tiering.url.is_none() {
+        return 0;
+    }
+    tiering.cache_bytes.0.saturating_add(tiering.segment_bytes.0.saturating_mul(4))
 }
 
 #[cfg(test)]
@@ -178,6 +189,8 @@ mod tests {
         assert_eq!(memory_bound_increase(&|c| c.limits.delivery_bytes_in_flight.0 += 10), 20);
         assert_eq!(memory_bound_increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.group_bytes.0 += 10), 10);
+        assert_eq!(memory_bound_increase(&|c| c.limits.internal.key_table_bytes += 10), 10);
+        assert_eq!(memory_bound_increase(&|c| c.tiering.url = Some("x".into())), 192 << 20);
         assert_eq!(memory_bound_increase(&|c| c.limits.tail_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
         assert_eq!(

@@ -31,6 +31,8 @@ pub struct NonConfigurableLimits {
     pub gateway_memory_limits: InternalMemoryLimits,
     /// Number of idempotent producers that each shard's leader caches. It reads any others from the index.
     pub max_cached_producers: u64,
+    /// Memory for log compaction's key table. A smaller table needs more passes.
+    pub key_table_bytes: u64,
 }
 
 impl Default for NonConfigurableLimits {
@@ -38,12 +40,17 @@ impl Default for NonConfigurableLimits {
         Self {
             gateway_memory_limits: InternalMemoryLimits::DEFAULT,
             max_cached_producers: DEFAULT_MAX_CACHED_PRODUCERS,
+            key_table_bytes: 160 << 20,
         }
     }
 }
 
 impl NonConfigurableLimits {
-    const MIN: Self = Self { gateway_memory_limits: InternalMemoryLimits::MIN, max_cached_producers: 500 };
+    const MIN: Self = Self {
+        gateway_memory_limits: InternalMemoryLimits::MIN,
+        max_cached_producers: 500,
+        key_table_bytes: 8 << 20,
+    };
 
     fn scaled_down(&self, steps: u64) -> Self {
         let scale_field = |get: fn(&Self) -> u64| {
@@ -59,6 +66,7 @@ impl NonConfigurableLimits {
                 response_cache_bytes: scale_field(|limits| limits.gateway_memory_limits.response_cache_bytes),
             },
             max_cached_producers: scale_field(|limits| limits.max_cached_producers),
+            key_table_bytes: self.key_table_bytes,
         }
     }
 }
@@ -168,9 +176,19 @@ impl LimitsSection {
 }
 
 impl NodeConfig {
+    /// Lowers the default limits to fit `memory`. Log compaction's key table gets up to half of what the other limits
+    /// leave, so it costs clients nothing.
+    pub(crate) fn fit_limits_to_memory(&mut self, memory: ByteSize, size: ClusterSize) {
+        let key_table_bytes = std::mem::take(&mut self.limits.internal.key_table_bytes);
+        self.scale_limits_to_memory(memory, size);
+        let spare_bytes = memory.0.saturating_sub(self.memory_upper_bound_for(size).0);
+        self.limits.internal.key_table_bytes =
+            (spare_bytes / 2).max(NonConfigurableLimits::MIN.key_table_bytes).min(key_table_bytes);
+    }
+
     /// If the memory bound for a cluster of `size` exceeds `memory`, lowers the scalable limits until it fits with some
     /// headroom, or until they reach their minimums.
-    pub(crate) fn fit_limits_to_memory(&mut self, memory: ByteSize, size: ClusterSize) {
+    fn scale_limits_to_memory(&mut self, memory: ByteSize, size: ClusterSize) {
         if self.memory_upper_bound_for(size) <= memory {
             return;
         }
@@ -228,7 +246,10 @@ mod tests {
             (2048, THREE_REGIONS),
             (3072, THREE_REGIONS),
         ] {
-            let bound_mib = fit("", memory_mib, size).memory_upper_bound_for(size).0 >> 20;
+            let config = fit("", memory_mib, size);
+            let bound = config.memory_upper_bound_for(size).0;
+            assert!(bound >> 20 <= memory_mib * 95 / 100);
+            let bound_mib = (bound - config.limits.internal.key_table_bytes) >> 20;
             let target_mib = memory_mib * 9 / 10;
             assert!((target_mib - 100..=target_mib).contains(&bound_mib), "{bound_mib} of {memory_mib} MiB");
         }
@@ -253,7 +274,7 @@ mod tests {
             config.tls.client_cert = Some("x".into());
             config.memory_upper_bound_for(size).0.div_ceil(1 << 20)
         });
-        assert_eq!(smallest_bounds_mib, [1014, 1285, 1556]);
+        assert_eq!(smallest_bounds_mib, [1022, 1293, 1564]);
     }
 
     #[test]

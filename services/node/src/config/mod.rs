@@ -12,6 +12,7 @@ mod log_level;
 mod memory;
 mod memory_fit;
 mod telemetry;
+mod tiering;
 mod tls;
 mod units;
 mod validate;
@@ -37,6 +38,7 @@ pub use log_level::{
 pub use memory::ClusterSize;
 pub use memory_fit::{MIN_NODE_MEMORY, NonConfigurableLimits, ScalableLimits};
 pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
+pub use tiering::TieringSection;
 pub use tls::{ClientTlsMode, PeerTlsMode, TlsSection};
 pub use units::{ByteSize, ConfigDuration, UnitError};
 pub use validate::MAX_FOUNDERS;
@@ -72,6 +74,10 @@ pub struct NodeConfig {
     /// The volume, which stores this node's events on disk.
     #[serde(default, skip_serializing_if = "is_default")]
     pub storage: StorageSection,
+    /// Tiered storage: the bucket that holds the older events of streams with a local retention. Disabled unless `url`
+    /// is set. Use the same values on all nodes of a region.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tiering: TieringSection,
     /// Timeouts of the catalog's Raft group.
     #[serde(default, skip_serializing_if = "is_default")]
     pub raft: RaftSection,

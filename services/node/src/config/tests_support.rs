@@ -39,6 +39,7 @@ pub fn node_config(id: u32, dir: &Path) -> NodeConfig {
         placement: Default::default(),
         wan: Default::default(),
         log: Default::default(),
+        tiering: Default::default(),
         telemetry: Default::default(),
         runtime: Default::default(),
         file: dir.join("node.toml"),

@@ -36,6 +36,7 @@ impl NodeConfig {
         self.check_auth()?;
         self.check_console()?;
         self.check_telemetry()?;
+        self.check_tiering()?;
         self.check_regions()?;
         self.check_nodes()?;
         self.check_local_node()?;
@@ -73,6 +74,12 @@ impl NodeConfig {
         let invalid_setting = self.telemetry.find_invalid_setting();
         invalid_setting
             .map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("telemetry.{key}"), reason)))
+    }
+
+    fn check_tiering(&self) -> Result<(), ConfigError> {
+        self.tiering
+            .find_invalid_setting()
+            .map_or(Ok(()), |(key, reason)| Err(self.setting_error(format!("tiering.{key}"), reason)))
     }
 
     fn check_regions(&self) -> Result<(), ConfigError> {

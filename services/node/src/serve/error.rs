@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use meridian_metadata::RaftStartError;
 use meridian_region::BootstrapError;
+use meridian_segments::KeyError;
 use meridian_shard::ShardOpenError;
 use meridian_storage::index::{IndexError, KvError};
 use meridian_storage::{IdentityError, VolumeError};
@@ -30,6 +31,8 @@ pub enum ServeError {
     Listen { listener: &'static str, address: SocketAddr, source: std::io::Error },
     #[error("cannot load the certificate of the {listener} listener: {source}")]
     Tls { listener: &'static str, source: TlsError },
+    #[error(transparent)]
+    MasterKeys(#[from] KeyError),
     /// The open file limit is too low.
     #[error(transparent)]
     FdLimit(#[from] FdLimitError),

@@ -41,6 +41,7 @@ use super::error::ServeError;
 use super::listeners::{ClientListeners, accept_connections, wait_for_listener_failure};
 use super::node_info::LocalNodeInfo;
 use super::routes::{HealthService, build_routes};
+use super::tiering::open_tier;
 use super::{ApiServicesSlot, Node, kafka, schema_registry};
 use crate::config::{ConsoleSection, DiskFullAction};
 use crate::owner_key;
@@ -79,7 +80,11 @@ pub(super) fn build_api_services(
         node_info: Arc::new(LocalNodeInfo::new(node, serving_slot)),
     });
     let gateway = Gateway::new(
-        ReadRouter::new(context, node.config.storage.when_full == DiskFullAction::DropOldest),
+        ReadRouter::new(
+            context,
+            node.config.storage.when_full == DiskFullAction::DropOldest,
+            open_tier(node),
+        ),
         GatewayConfig {
             request_budget_bytes: limits.publish_bytes_in_flight.0,
             max_concurrent_requests: limits.requests,

@@ -149,6 +149,7 @@ impl RaftGroups {
             catalog_and_link_dialer,
             client_request_dialer,
             tls,
+            master_keys: None,
             token_verifier,
             metrics,
             disk_sync_latencies: Arc::default(),

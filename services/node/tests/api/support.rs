@@ -477,6 +477,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
         placement: Default::default(),
         wan: Default::default(),
         log: Default::default(),
+        tiering: Default::default(),
         telemetry: Default::default(),
         runtime: RuntimeSection { workers: 2 },
         file: dir.join("node.toml"),

@@ -5,7 +5,8 @@
 //!
 //! In the cluster's directory, `dev.json` is the persistent plan (UUID, ports, round-trip times), and `cluster.json`
 //! appears once all nodes are ready. Each node has a directory (`us-1`, `us-2`, …) with its `node.toml`, data and
-//! `log`. A secure cluster also has a CA in `pki` and the owner's API key in `owner.key`.
+//! `log`. A secure cluster also has a CA in `pki` and the owner's API key in `owner.key`. `tiering` holds each
+//! region's bucket and master key.
 
 mod cluster_file;
 mod error;
@@ -15,6 +16,7 @@ mod ready;
 mod regions;
 mod security;
 mod supervisor;
+mod tiering;
 
 use std::future::Future;
 use std::path::PathBuf;

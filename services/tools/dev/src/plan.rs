@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use meridian_files::{FileReadAccess, replace_file_atomically};
 use meridian_node::config::{
     AuthSection, ByteSize, ClusterSection, ConfigDuration, LimitsSection, ListenSection, MAX_FOUNDERS,
-    NodeConfig, NodeEntry, NodeSection, RaftSection, RegionEntry, RuntimeSection, StorageSection, TlsSection,
-    WanRoundTripTable,
+    NodeConfig, NodeEntry, NodeSection, RaftSection, RegionEntry, RuntimeSection, StorageSection,
+    TieringSection, TlsSection, WanRoundTripTable,
 };
 use meridian_node::data_dir;
 use meridian_node::ports;
@@ -16,6 +16,7 @@ use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
 use serde::{Deserialize, Serialize};
 
 use super::error::io_error;
+use super::tiering::provision_bucket;
 use super::{DevError, DevOptions, security};
 
 const CLUSTER_PLAN_FILE: &str = "dev.json";
@@ -419,7 +420,7 @@ impl ClusterPlan {
         replace_file_atomically(&file, &json_bytes, FileReadAccess::SystemDefault).map_err(io_error(&file))
     }
 
-    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and
+    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS, tiering and
     /// listener settings.
     pub(super) fn write_node_config(
         &self,
@@ -429,8 +430,11 @@ impl ClusterPlan {
         let file = node.config_file(cluster_dir);
         let dir = node.dir(cluster_dir);
         std::fs::create_dir_all(&dir).map_err(io_error(&dir))?;
+        let is_witness = self.region(&node.region).is_some_and(|region| region.is_witness);
+        let tiering =
+            if is_witness { TieringSection::default() } else { provision_bucket(cluster_dir, &node.region)? };
         if !file.exists() {
-            let config = self.build_config(node, &file);
+            let config = NodeConfig { tiering, ..self.build_config(node, &file) };
             config.validate()?;
             write_config(&config)?;
             return Ok(config);
@@ -467,6 +471,9 @@ impl ClusterPlan {
         config.listen.kafka = config.listen.kafka.or(planned_config.listen.kafka);
         config.listen.schema_registry =
             config.listen.schema_registry.or(planned_config.listen.schema_registry);
+        if config.tiering.url.is_none() {
+            config.tiering = tiering;
+        }
         if config.wan != self.wan_round_trip_times {
             config.wan.clone_from(&self.wan_round_trip_times);
             config.raft = config.raft.adjusted_for_rtt(self.wan_round_trip_times.max_round_trip());
@@ -553,6 +560,7 @@ impl ClusterPlan {
             placement: Default::default(),
             wan: self.wan_round_trip_times.clone(),
             log: Default::default(),
+            tiering: Default::default(),
             telemetry: Default::default(),
             runtime,
             file: file.to_owned(),

@@ -321,8 +321,7 @@ async fn open_storage_and_serve(
         }
     });
     let serve_result =
-        serve_shards(node, &storage.shard_host, agent, late_services, listeners, fatal_error, stop_token)
-            .await;
+        serve_shards(node, &storage, agent, late_services, listeners, fatal_error, stop_token).await;
     // Close the storage even after a failure, because RocksDB aborts a process that exits with its files open. Closing
     // also flushes the index, which matters because after a region restore the node keeps only the frames that it has
     // applied.
@@ -341,13 +340,14 @@ async fn open_storage_and_serve(
 /// fails.
 async fn serve_shards(
     node: &Node,
-    host: &Arc<ShardHost>,
+    storage: &Storage,
     agent: RegionAgent,
     late_services: &LateInitialisedServices,
     listeners: ClientListeners,
     fatal_error: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
+    let host = &storage.shard_host;
     let _ = late_services.shard_host.set(host.clone());
     node.region.set_shard_host(host.clone());
     let mut tasks = JoinSet::new();
@@ -364,6 +364,9 @@ async fn serve_shards(
     tasks.spawn(run_horizon_coordinator(compaction.clone(), check_interval));
     tasks.spawn(run_compactor(admin.gateway().clone()));
     if node.config.tiering.url.is_some() {
+        let reads = admin.reads().clone();
+        let is_bucket_verified = move || reads.tier().is_some_and(|tier| tier.is_claim_verified());
+        tasks.spawn(storage.eviction_limits.clone().run(node.region.clone(), is_bucket_verified));
         tasks.spawn(meridian_tiering::run_tiering(
             admin.gateway().clone(),
             tiering::tiering_settings(&node.config),

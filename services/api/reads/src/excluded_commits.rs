@@ -149,7 +149,10 @@ async fn end_without_transactions(reads: &ReadRouter, lane: Lane) -> Result<Opti
         Ok((reads.peers().query_lane_index(node, lane, request).await?, BTreeSet::new()))
     };
     let response = Box::pin(reads.gather_from_all_shards([shard], query_local, query_remote)).await?.pop();
-    Ok(response.and_then(|response| response.end_without_transactions))
+    // The index knows nothing about evicted transactions.
+    let is_tiered =
+        reads.catalog().state().tiers().get(lane.stream, reads.shard_host().local_origin().region).is_some();
+    Ok(response.filter(|_| !is_tiered).and_then(|response| response.end_without_transactions))
 }
 
 /// Continues a scan for a bounded number of reads. Ignores the moves that ended a term before `first_term`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_region::diverged_shards;
+use meridian_region::tier_coverage::{subtract_ranges, tiered_ranges};
 use meridian_shard::{ReadError, ShardHandle};
 use meridian_storage::index::LaneState;
 use meridian_types::home::ORDER_PARTITION;
@@ -21,7 +22,7 @@ const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct StoredLane {
     pub lane: Lane,
     pub state: LaneState,
-    /// The offsets that were deleted or skipped.
+    /// The offsets that were deleted or skipped, and are not in the region's bucket.
     pub missing: Vec<Range<Offset>>,
 }
 
@@ -67,6 +68,8 @@ pub(crate) fn stored_lanes(
             let mut missing = gaps.remove(&lane).unwrap_or_default();
             let first = reader.first_stored_offset(lane, &state)?;
             missing.extend((first > Offset::ZERO).then_some(Offset::ZERO..first));
+            let tiered = tiered_ranges(&catalog, lane, reads.shard_host().local_origin().region);
+            let missing = subtract_ranges(missing, &tiered);
             shard_lanes.push(StoredLane { lane, state, missing });
         }
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use meridian_metadata::catalog::Catalog;
+use meridian_region::tier_coverage::{ranges_tiered_elsewhere, subtract_ranges};
 use meridian_shard::{LogReader, ReadError, ShardHandle, ShardTotals, first_offset_after_time};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Seq, ShardId, TenantId, Timestamp};
@@ -79,7 +80,10 @@ impl NeverMirroredOffsetsCache {
             else {
                 continue;
             };
-            let events = offsets.end.count_since(offsets.start.max(state.start_offset));
+            // Evicted events count as sole copies instead.
+            let filled = ranges_tiered_elsewhere(catalog, *lane, lane.origin.region);
+            let unfilled = subtract_ranges(Some(offsets.start.max(state.start_offset)..offsets.end), &filled);
+            let events: u64 = unfilled.iter().map(|range| range.end.count_since(range.start)).sum();
             totals.event_count += events;
             totals.payload_bytes += events * (state.total_bytes / state.total_events.max(1));
             retained.push((*lane, offsets.clone()));

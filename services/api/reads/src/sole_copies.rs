@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_metadata::catalog::Catalog;
+use meridian_region::tier_coverage::subtract_ranges;
 use meridian_shard::{
     ReadError, ShardHandle, ShardTotals, first_offset_after_time, start_offset_for_size_limit,
 };
 use meridian_storage::index::LaneState;
-use meridian_types::{NodeId, Offset, RegionId, Seq, ShardId, Timestamp};
+use meridian_types::{Lane, NodeId, Offset, RegionId, Seq, ShardId, Timestamp};
 use meridian_wire::v1;
 
 use crate::local_replicas::run_blocking;
@@ -217,7 +218,7 @@ fn count_sole_copies(
                 state.end_offset
             };
             let missing = missing.get(&(lane.stream.0, lane.partition.0)).map_or(&[][..], Vec::as_slice);
-            sole = subtract(sole, &complement(missing, end));
+            sole = subtract_ranges(sole, &complement(missing, end));
             if sole.is_empty() {
                 continue 'lanes;
             }
@@ -228,7 +229,10 @@ fn count_sole_copies(
         let start = if copies.is_empty() {
             Offset::ZERO
         } else {
-            first_retained_offset(reads, &catalog, stored, end)?
+            let local_start = first_retained_offset(reads, &catalog, stored, end)?;
+            first_retained_in_bucket(&catalog, lane, reads.shard_host().local_origin().region)
+                .filter(|_| local_start <= state.start_offset)
+                .map_or(local_start, |start| start.min(local_start))
         };
         let offsets: u64 =
             sole.iter().map(|range| range.end.min(end).count_since(range.start.max(start))).sum();
@@ -266,18 +270,19 @@ fn first_retained_offset(
     if start >= end || search(Offset(end.0 - 1))? >= end { Ok(end) } else { search(start) }
 }
 
-/// Returns the offsets before `end` that are not `missing`.
-fn complement(missing: &[Range<Offset>], end: Offset) -> Vec<Range<Offset>> {
-    subtract(std::iter::once(Offset::ZERO..end).collect(), missing)
+/// Returns the first tiered offset that is not trimmed, and has not expired in a region with the same retention.
+fn first_retained_in_bucket(catalog: &Catalog, lane: Lane, region: RegionId) -> Option<Offset> {
+    let start = catalog.tiers().lane(lane, region)?.start.max(catalog.trimmed_before_offset(lane));
+    let settings = &catalog.stream(lane.stream)?.settings;
+    let limits_in = |region| catalog.region(region).map(|row| settings.retention_ms_and_bytes_in(&row.name));
+    let alike =
+        catalog.tiers().of_stream(lane.stream).filter(|tier| limits_in(tier.region) == limits_in(region));
+    Some(alike.filter_map(|tier| Some(tier.lanes.get(&lane)?.expired_before)).fold(start, Ord::max))
 }
 
-fn subtract(ranges: Vec<Range<Offset>>, removed: &[Range<Offset>]) -> Vec<Range<Offset>> {
-    removed.iter().fold(ranges, |ranges, cut| {
-        let parts = ranges
-            .into_iter()
-            .flat_map(|range| [range.start..range.end.min(cut.start), range.start.max(cut.end)..range.end]);
-        parts.filter(|part| part.start < part.end).collect()
-    })
+/// Returns the offsets before `end` that are not `missing`.
+fn complement(missing: &[Range<Offset>], end: Offset) -> Vec<Range<Offset>> {
+    subtract_ranges(Some(Offset::ZERO..end), missing)
 }
 
 #[cfg(test)]
@@ -289,9 +294,9 @@ mod tests {
         let range = |start, end| Offset(start)..Offset(end);
         let own = complement(&[range(50, 55), range(0, 10)], Offset(100));
         let eu = complement(&[range(0, 30), range(40, 60), range(45, 58)], Offset(90));
-        let sole = subtract(own, &eu);
+        let sole = subtract_ranges(own, &eu);
         assert_eq!(sole, [range(10, 30), range(40, 50), range(55, 60), range(90, 100)]);
-        assert_eq!(subtract(sole.clone(), &complement(&[], Offset::ZERO)), sole, "an empty copy");
-        assert_eq!(subtract(sole, &complement(&[], Offset(57))), [range(57, 60), range(90, 100)]);
+        assert_eq!(subtract_ranges(sole.clone(), &complement(&[], Offset::ZERO)), sole, "an empty copy");
+        assert_eq!(subtract_ranges(sole, &complement(&[], Offset(57))), [range(57, 60), range(90, 100)]);
     }
 }

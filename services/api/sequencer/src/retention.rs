@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_order::Cut;
 use meridian_order::log::lane_offset_of_next_cut;
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::residency::stores_stream;
-use meridian_types::{Offset, StreamId};
+use meridian_types::{Offset, RegionId, StreamId};
 use meridian_wire::ApiError;
 
 use crate::records::order_lane;
@@ -46,6 +47,15 @@ pub async fn run_order_retention(sequencer: Sequencer) {
     }
 }
 
+/// Includes the events that this region can still copy or read from the bucket of another region.
+fn first_needed_offset(catalog: &Catalog, region: RegionId, extent: &StoredLaneExtent) -> Offset {
+    let (lane, tiers) = (extent.lane, catalog.tiers());
+    let expired_before = tiers.lane(lane, region).map_or(Offset::ZERO, |tier| tier.expired_before);
+    let tiered =
+        tiers.of_stream(lane.stream).filter_map(|tier| tier.lanes.get(&lane)).filter(|tier| !tier.is_empty());
+    tiered.map(|tier| tier.start.max(expired_before)).fold(extent.start_offset, Ord::min)
+}
+
 async fn expire_order_records(
     sequencer: &Sequencer,
     row: &StreamRow,
@@ -53,9 +63,16 @@ async fn expire_order_records(
 ) -> Result<(), ApiError> {
     let reads = &sequencer.read_router;
     let extents = reads.lane_extents(row.id, reads.shards_of_stream(row), None).await?;
+    if !reads.catalog().state().tiers().is_empty() {
+        // The extents may lack events that another region has evicted, so the catalog must have their uploads.
+        reads.catalog().read_barrier(SHARD_QUERY_TIMEOUT).await?;
+    }
+    let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
     let starts: Cut = extents
         .iter()
-        .map(|extent| (extent.lane.origin, extent.lane.partition, extent.start_offset))
+        .map(|extent| {
+            (extent.lane.origin, extent.lane.partition, first_needed_offset(&catalog, region, extent))
+        })
         .collect();
     let has_changed = starts.event_count() != deleted_counts[0];
     let Some(order) = has_changed.then(|| sequencer.ordered_stream(row.id)).flatten() else { return Ok(()) };

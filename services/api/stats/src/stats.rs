@@ -8,6 +8,7 @@ use futures::FutureExt as _;
 use meridian_admin::admin::Admin;
 use meridian_groups::stats::GroupSampler;
 use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::tier::extents::retained_range;
 use meridian_reads::written_bytes::appended_bytes_24h;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{ShardId, StreamId, TenantId};
@@ -193,11 +194,13 @@ impl StatsCollector {
             let appended = appended_bytes_24h(self.admin().reads(), &lanes)?;
             let mut sizes: StreamSizes =
                 appended.into_iter().map(|(stream, bytes)| (stream, (0, 0, bytes))).collect();
+            let (catalog, region) = (self.admin().catalog().state(), host.local_origin().region);
             for (lane, state) in lanes {
-                let offsets = state.end_offset.count_since(state.start_offset);
+                let (start, bytes) = retained_range(&state, catalog.tiers().lane(lane, region));
+                let offsets = state.end_offset.count_since(start);
                 if offsets > 0 && lane.partition != ORDER_PARTITION {
                     let size = sizes.entry(lane.stream).or_default();
-                    size.0 += state.total_bytes.saturating_sub(state.dropped_bytes);
+                    size.0 += bytes;
                     size.1 += offsets;
                 }
             }

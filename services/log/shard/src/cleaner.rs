@@ -8,14 +8,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meridian_storage::compaction::{CompactionError, FileCompactionPlan};
-use meridian_storage::index::{DeadBytes, Index, IndexError};
+use meridian_storage::index::{DeadBytes, Index, IndexError, LaneState};
 use meridian_storage::{FrameLocation, VolumeEntry, WriterHandle, lower_thread_priority};
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Clock, Seq, ShardId, Timestamp};
+use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion};
 use crate::lane_starts::{OldestEventTimeCache, record_expiries, record_lane_starts, trim_lane_before};
+use crate::retention::{LaneRetention, first_offset_after_time, start_offset_for_size_limit};
 use crate::retention_clock::{RetentionClock, add_duration};
 use crate::sparse_files::SparseFiles;
 use crate::{LogReader, ReadError, RetentionLookup};
@@ -73,6 +74,10 @@ pub struct CleanupReport {
     pub deleted_bytes: u64,
     /// The deleted events that were still within their retention, and were dropped to free disk space.
     pub early_deletions: Vec<EarlyDeletion>,
+    /// Number of events that left this node, but remain in the region's bucket.
+    pub evicted_events: u64,
+    /// Total size of the evicted events, in bytes.
+    pub evicted_bytes: u64,
     pub compacted_file_count: u64,
 }
 
@@ -176,6 +181,10 @@ impl VolumeCleaner {
         );
         let live_bytes = self.trim_expired(now, &mut report)?;
         let shortfall_bytes = self.disk_pressure.space_shortfall_bytes(live_bytes);
+        let evicted =
+            self.disk_pressure.evict_oldest_events(shortfall_bytes, &mut self.oldest_event_cache, now)?;
+        report.evicted_events += evicted.removed_events;
+        report.evicted_bytes += evicted.removed_bytes;
         report.early_deletions =
             self.disk_pressure.drop_oldest_events(shortfall_bytes, &mut self.oldest_event_cache, now)?;
         for early_drop in &report.early_deletions {
@@ -286,10 +295,10 @@ impl VolumeCleaner {
         Ok(CleanupReport { compacted_file_count: u64::from(result?.is_some()), ..CleanupReport::default() })
     }
 
-    /// Deletes expired events from all lanes. Returns the bytes that remain in them.
+    /// Deletes expired events from all lanes, and evicts uploaded ones. Returns the bytes that remain in them.
     fn trim_expired(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
         let mut live_bytes: u64 = 0;
-        let mut new_starts = Vec::new();
+        let (mut new_starts, mut evictions) = (Vec::new(), Vec::new());
         let (mut current_stream, mut stream_retention) = (None, None);
         for (lane, state) in self.reader.index().all_lanes()? {
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
@@ -300,26 +309,8 @@ impl VolumeCleaner {
                 stream_retention = (self.retention_lookup)(lane.stream);
             }
             let Some(retention) = &stream_retention else { continue };
-            let is_order_lane = lane.partition == ORDER_PARTITION;
-            let has_only_age_retention = !is_order_lane
-                && retention.max_retained_bytes.is_none()
-                && retention.trim_cursor.is_none()
-                && self.reader.retention_holds().majority_start(lane) <= state.start_offset
-                && !retention.is_deleted;
-            if has_only_age_retention && retention.max_age.is_none() {
-                continue;
-            }
-            let oldest_received_at = self
-                .oldest_event_cache
-                .cached_receive_time(lane, state.start_offset)
-                .filter(|_| has_only_age_retention);
-            if let (Some(oldest_received_at), Some(age)) = (oldest_received_at, retention.max_age)
-                && now < add_duration(oldest_received_at, age)
-            {
-                continue;
-            }
-            let retained_start = match retention.retained_start_offset(&self.reader, lane, &state, now) {
-                Ok(retained_start) => retained_start,
+            let (retained_start, local_start) = match self.plan_starts(retention, lane, &state, now) {
+                Ok(starts) => starts,
                 // Skip a damaged lane. A later pass trims it once it is repaired.
                 Err(ReadError::Volume(error)) => {
                     tracing::debug!(%lane, %error, "skipped retention for a damaged lane until it is repaired");
@@ -330,15 +321,16 @@ impl VolumeCleaner {
             if retained_start > state.start_offset {
                 new_starts.push((lane, retained_start));
             }
-            if has_only_age_retention {
-                self.oldest_event_cache.load_receive_time(&self.reader, lane, retained_start)?;
+            if local_start > retained_start {
+                evictions.push((lane, local_start));
             }
         }
-        // On a full disk, the deletion log needs any space that is left.
+        // On a full disk, the deletion log needs any space that is left. Evictions are not recorded as expiries, because
+        // each replica must check them against its own catalog and frames.
         if !self.writer.is_disk_full() {
             record_expiries(&self.reader, &new_starts)?;
         }
-        if !record_lane_starts(&self.reader, &self.writer, new_starts.iter().copied())? {
+        if !record_lane_starts(&self.reader, &self.writer, new_starts.iter().chain(&evictions).copied())? {
             return Ok(live_bytes);
         }
         for (lane, new_start) in new_starts {
@@ -348,7 +340,64 @@ impl VolumeCleaner {
             report.deleted_bytes += trim_result.removed_bytes;
             live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
         }
+        for (lane, new_start) in evictions {
+            let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
+            report.evicted_events += trim_result.removed_events;
+            report.evicted_bytes += trim_result.removed_bytes;
+            live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
+        }
         Ok(live_bytes)
+    }
+
+    /// Returns a lane's first offset that is not to be deleted, and its first that is not to be evicted either.
+    fn plan_starts(
+        &mut self,
+        retention: &LaneRetention,
+        lane: Lane,
+        state: &LaneState,
+        now: Timestamp,
+    ) -> Result<(Offset, Offset), ReadError> {
+        let (reader, start) = (&self.reader, state.start_offset);
+        let mut has_events_older_than = |age: Option<Duration>| -> Result<bool, IndexError> {
+            let Some(age) = age else { return Ok(false) };
+            let oldest = self.oldest_event_cache.load_receive_time(reader, lane, start)?;
+            Ok(oldest.is_none_or(|oldest| now >= add_duration(oldest, age)))
+        };
+        let has_only_age_retention = lane.partition != ORDER_PARTITION
+            && retention.max_retained_bytes.is_none()
+            && retention.trim_cursor.is_none()
+            && reader.retention_holds().majority_start(lane) <= start
+            && !retention.is_deleted;
+        let expired = if has_only_age_retention && !has_events_older_than(retention.max_age)? {
+            start..start
+        } else {
+            retention.expired_offsets(reader, lane, state, now)?
+        };
+        let mut end = expired.end;
+        if let Some(eviction) = retention.evictions.get(&lane)
+            && eviction.uploaded.last().is_some_and(|last| last.end > end)
+        {
+            let is_due_by_age = has_events_older_than(eviction.policy.max_local_age)?;
+            let find_evicted_end = || {
+                let mut due = expired.end..expired.end;
+                if let Some(age) = eviction.policy.max_local_age.filter(|_| is_due_by_age) {
+                    let cutoff = Timestamp(now.0.saturating_sub(duration_to_millis(age)));
+                    due.end = first_offset_after_time(reader, lane, state, due.start, cutoff)?;
+                }
+                if let Some(bytes) = eviction.policy.max_local_bytes_per_lane {
+                    due.end = due.end.max(start_offset_for_size_limit(reader, lane, state, bytes)?);
+                }
+                eviction.evictable_end(reader, lane, state, due)
+            };
+            // Damage among the later events must not delay a deletion.
+            end = match find_evicted_end() {
+                Err(ReadError::Volume(_)) => end,
+                result => result?,
+            };
+        }
+        let holds = reader.retention_holds();
+        end = holds.first_offset_held_for_mirrors(reader.index(), (lane, state.shard), expired.start..end)?;
+        Ok((expired.end.min(end), end))
     }
 
     /// Selects the files to compact, those with the least live data first. A file qualifies if it has enough dead data,

@@ -1,18 +1,19 @@
-//! Handles a nearly full disk. Measures how much space must be freed and, if configured, deletes the oldest events
-//! before they expire.
+//! Handles a nearly full disk. Measures how much space must be freed, and evicts the oldest uploaded events. If that is
+//! not enough and the policy allows it, deletes the oldest events before they expire.
 //!
 //! Only streams with a retention limit lose events, and never events that another region has not yet mirrored.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use meridian_storage::index::IndexError;
+use meridian_storage::index::{IndexError, LaneState, TrimResult};
 use meridian_storage::{FRAME_HEADER_BYTES, WriterHandle};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
 use crate::lane_starts::{OldestEventTimeCache, record_lane_starts, trim_lane_before};
-use crate::{LogReader, MirroredSeqLookup, RetentionLookup};
+use crate::retention_holds::first_offset_after_seq;
+use crate::{LaneRetention, LogReader, MirroredSeqLookup, ReadError, RetentionLookup};
 
 /// Minimum free space, in volume files, so that compaction has space to rewrite live frames.
 const MIN_FREE_SPACE_IN_FILES: u64 = 4;
@@ -145,17 +146,11 @@ impl DiskPressureHandler {
         }
     }
 
-    /// Deletes the oldest events until compaction can free `shortfall_bytes`, if the policy allows it.
-    pub fn drop_oldest_events(
-        &mut self,
-        shortfall_bytes: u64,
-        oldest_event_cache: &mut OldestEventTimeCache,
-        now: Timestamp,
-    ) -> Result<Vec<EarlyDeletion>, IndexError> {
-        let (mut early_drops, mut bytes, mut events) = (Vec::new(), 0, 0);
-        let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else {
-            return Ok(early_drops);
-        };
+    /// Returns the payload bytes to remove so that compaction can free `shortfall_bytes`.
+    fn bytes_to_remove(&self, shortfall_bytes: u64) -> u64 {
+        if shortfall_bytes == 0 {
+            return 0;
+        }
         // Subtract the space that compaction is about to reclaim, so that no more events are deleted than necessary.
         // Exclude the file being written, because compacting it frees no space.
         let (last, _) = self.reader.volume().write_position();
@@ -163,30 +158,65 @@ impl DiskPressureHandler {
             self.reader.index().dead_bytes_by_file().into_iter().filter(|(file, _)| *file != last);
         let pending_reclaim_bytes =
             dead_bytes_by_file.map(|(_, dead)| self.reclaimable_bytes(dead.bytes)).sum();
-        let bytes_to_free = scale_down_by_ratio(
+        scale_down_by_ratio(
             shortfall_bytes.saturating_sub(pending_reclaim_bytes),
             self.estimated_frame_bytes_per_file,
             self.writer.file_bytes(),
-        );
+        )
+    }
+
+    /// Evicts the oldest uploaded events until compaction can free `shortfall_bytes`, regardless of their local
+    /// retention and of holds.
+    pub fn evict_oldest_events(
+        &self,
+        shortfall_bytes: u64,
+        oldest_event_cache: &mut OldestEventTimeCache,
+        now: Timestamp,
+    ) -> Result<TrimResult, IndexError> {
+        let (mut total, mut bytes_to_free) = (TrimResult::default(), self.bytes_to_remove(shortfall_bytes));
         if bytes_to_free == 0 {
-            self.has_failed_to_free_space = false;
-            return Ok(early_drops);
+            return Ok(total);
         }
-        let mut lanes = self.deletable_lanes_by_age(oldest_event_cache)?;
+        let mut lanes = self.lanes_by_age(oldest_event_cache, |retention, lane, state| {
+            let Some(eviction) = retention.evictions.get(&lane) else { return Ok(None) };
+            match eviction.evictable_end(&self.reader, lane, state, state.start_offset..state.end_offset) {
+                Err(ReadError::Index(error)) => Err(error),
+                result => Ok(result.ok()),
+            }
+        })?;
+        // The estimate can fall short, and nothing may be deleted early while uploaded events remain.
+        while bytes_to_free > 0 && !lanes.is_empty() {
+            let (chunks, events) = self.trim_oldest(&mut lanes, bytes_to_free, oldest_event_cache, now)?;
+            if chunks.is_empty() {
+                break;
+            }
+            total.removed_events += events;
+            total.removed_bytes += chunks.iter().map(|chunk| chunk.bytes).sum::<u64>();
+            bytes_to_free = self.bytes_to_remove(shortfall_bytes);
+        }
+        Ok(total)
+    }
+
+    /// Removes about `bytes_to_free` of the oldest events of `lanes`. Returns the chunks, and the number of their events.
+    fn trim_oldest(
+        &self,
+        lanes: &mut LanesByAgeHeap,
+        bytes_to_free: u64,
+        oldest_event_cache: &mut OldestEventTimeCache,
+        now: Timestamp,
+    ) -> Result<(Vec<EarlyDeletion>, u64), IndexError> {
+        let (mut chunks, mut bytes, mut events) = (Vec::new(), 0, 0);
         while bytes < bytes_to_free
-            && let Some(Reverse((received_at, lane, start, shard))) = lanes.pop()
+            && let Some(Reverse((received_at, lane, start, end, shard))) = lanes.pop()
         {
-            let mirrored_seq = mirrored_through(shard).unwrap_or(Seq(u64::MAX));
-            let Some((new_start, last, payload_bytes)) =
-                self.next_deletion_chunk_end(lane, start, mirrored_seq)?
-            else {
+            let Some((new_start, last, payload_bytes)) = self.next_chunk_end(lane, start, end)? else {
                 continue;
             };
             // An unreadable frame header must not prevent the deletion, so fall back to the current time.
             let last_event_received_at =
                 self.reader.frame_header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
             bytes += payload_bytes;
-            early_drops.push(EarlyDeletion {
+            chunks.push(EarlyDeletion {
                 lane,
                 start_offset: start,
                 end_offset: new_start,
@@ -195,16 +225,50 @@ impl DiskPressureHandler {
                 bytes: payload_bytes,
             });
             if let Some(received_at) = oldest_event_cache.load_receive_time(&self.reader, lane, new_start)? {
-                lanes.push(Reverse((received_at, lane, new_start, shard)));
+                lanes.push(Reverse((received_at, lane, new_start, end, shard)));
             }
         }
-        let new_starts = early_drops.iter().map(|deletion| (deletion.lane, deletion.end_offset));
+        let new_starts = chunks.iter().map(|chunk| (chunk.lane, chunk.end_offset));
         if !record_lane_starts(&self.reader, &self.writer, new_starts)? {
+            chunks.clear();
+        }
+        for chunk in &chunks {
+            events += trim_lane_before(&self.reader, chunk.lane, chunk.end_offset, now)?.removed_events;
+        }
+        Ok((chunks, events))
+    }
+
+    /// Deletes the oldest events until compaction can free `shortfall_bytes`, if the policy allows it.
+    pub fn drop_oldest_events(
+        &mut self,
+        shortfall_bytes: u64,
+        oldest_event_cache: &mut OldestEventTimeCache,
+        now: Timestamp,
+    ) -> Result<Vec<EarlyDeletion>, IndexError> {
+        let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else {
+            return Ok(Vec::new());
+        };
+        let bytes_to_free = self.bytes_to_remove(shortfall_bytes);
+        if bytes_to_free == 0 {
+            self.has_failed_to_free_space = false;
             return Ok(Vec::new());
         }
-        for deletion in &early_drops {
-            events += trim_lane_before(&self.reader, deletion.lane, deletion.end_offset, now)?.removed_events;
+        let mut deletable_bytes = 0;
+        let mut lanes = self.lanes_by_age(oldest_event_cache, |retention, lane, state| {
+            if retention.max_age.is_none() && retention.max_retained_bytes.is_none() {
+                return Ok(None);
+            }
+            deletable_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
+            let Some(seq) = mirrored_through(state.shard) else { return Ok(Some(state.end_offset)) };
+            first_offset_after_seq(self.reader.index(), lane, state.start_offset..state.end_offset, seq)
+                .map(Some)
+        })?;
+        // Deleting so little would free no space.
+        if deletable_bytes < self.live_bytes / MIN_DEAD_FRACTION_DIVISOR {
+            lanes.clear();
         }
+        let (early_drops, events) = self.trim_oldest(&mut lanes, bytes_to_free, oldest_event_cache, now)?;
+        let bytes: u64 = early_drops.iter().map(|deletion| deletion.bytes).sum();
         if events > 0 {
             tracing::warn!(
                 events,
@@ -224,41 +288,42 @@ impl DiskPressureHandler {
         Ok(early_drops)
     }
 
-    /// Returns the lanes of streams that have a retention limit, ordered by the age of their oldest event. Returns no
-    /// lanes if their combined size is too small for deletion to free any space.
-    fn deletable_lanes_by_age(
+    /// Returns the lanes that have a `removable_end`, ordered by the age of their oldest event.
+    fn lanes_by_age(
         &self,
         oldest_event_cache: &mut OldestEventTimeCache,
+        mut removable_end: impl FnMut(&LaneRetention, Lane, &LaneState) -> Result<Option<Offset>, IndexError>,
     ) -> Result<LanesByAgeHeap, IndexError> {
-        let (mut lanes, mut live_bytes) = (LanesByAgeHeap::new(), 0);
-        for (lane, state) in self.reader.index().all_lanes()? {
-            let has_events = state.start_offset < state.end_offset && lane.partition != ORDER_PARTITION;
-            let retention = if has_events { (self.retention_lookup)(lane.stream) } else { None };
-            if retention.is_some_and(|retention| {
-                retention.max_age.is_some() || retention.max_retained_bytes.is_some()
-            }) && let Some(received_at) =
-                oldest_event_cache.load_receive_time(&self.reader, lane, state.start_offset)?
-            {
-                live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
-                lanes.push(Reverse((received_at, lane, state.start_offset, state.shard)));
+        let (mut heap, mut lanes) = (LanesByAgeHeap::new(), self.reader.index().all_lanes()?);
+        lanes.retain(|(lane, state)| {
+            state.start_offset < state.end_offset && lane.partition != ORDER_PARTITION
+        });
+        for stream_lanes in lanes.chunk_by(|(lane, _), (next, _)| lane.stream == next.stream) {
+            let Some(retention) = (self.retention_lookup)(stream_lanes[0].0.stream) else { continue };
+            for (lane, state) in stream_lanes {
+                if let Some(end) = removable_end(&retention, *lane, state)?
+                    && let Some(received_at) =
+                        oldest_event_cache.load_receive_time(&self.reader, *lane, state.start_offset)?
+                {
+                    heap.push(Reverse((received_at, *lane, state.start_offset, end, state.shard)));
+                }
             }
         }
-        let frees_enough_space = live_bytes >= self.live_bytes / MIN_DEAD_FRACTION_DIVISOR;
-        Ok(if frees_enough_space { lanes } else { LanesByAgeHeap::new() })
+        Ok(heap)
     }
 
-    /// Picks the next chunk of a lane to delete early, from the frames that other regions have mirrored. Returns the
-    /// lane's new start offset and the chunk's last seq and payload bytes, or `None` if no frame is mirrored.
-    fn next_deletion_chunk_end(
+    /// Picks the next chunk to remove from the frames between two offsets. Returns the lane's new start offset and the
+    /// chunk's last seq and payload bytes, or `None` if there is no such frame.
+    fn next_chunk_end(
         &self,
         lane: Lane,
         start: Offset,
-        mirrored_seq: Seq,
+        end: Offset,
     ) -> Result<Option<(Offset, Seq, u64)>, IndexError> {
         let max_bytes = self.writer.file_bytes() / EARLY_DELETION_CHUNKS_PER_FILE;
         let (mut chunk_end, mut bytes, mut payload_bytes) = (None, 0, 0);
         for frame in self.reader.index().read_lane(lane, start, MAX_FRAMES_PER_EARLY_DELETION)? {
-            if frame.seq > mirrored_seq || bytes >= max_bytes {
+            if frame.next_offset() > end || bytes >= max_bytes {
                 break;
             }
             bytes += u64::from(frame.location.len);
@@ -269,8 +334,8 @@ impl DiskPressureHandler {
     }
 }
 
-/// Min-heap of lanes by the receive time of their first event, with each lane's start offset and shard.
-type LanesByAgeHeap = BinaryHeap<Reverse<(Timestamp, Lane, Offset, ShardId)>>;
+/// Min-heap of lanes by the receive time of their first event, with each lane's start, removable end and shard.
+type LanesByAgeHeap = BinaryHeap<Reverse<(Timestamp, Lane, Offset, Offset, ShardId)>>;
 
 /// Returns `value * numerator / denominator`, capped at `value`.
 fn scale_down_by_ratio(value: u64, numerator: u64, denominator: u64) -> u64 {

@@ -16,7 +16,7 @@ pub(crate) struct OldestEventTimeCache(HashMap<Lane, (Offset, Timestamp)>);
 
 impl OldestEventTimeCache {
     /// Returns the cached receive time, if the lane still begins at `start`.
-    pub fn cached_receive_time(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
+    fn cached_receive_time(&self, lane: Lane, start: Offset) -> Option<Timestamp> {
         self.0
             .get(&lane)
             .filter(|(cached_start, _)| *cached_start == start)

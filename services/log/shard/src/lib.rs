@@ -22,6 +22,7 @@ mod digest_worker;
 mod disk_pressure;
 mod effects;
 mod erase;
+mod eviction;
 mod handle;
 pub mod histories;
 mod host;
@@ -67,6 +68,7 @@ pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
 pub use digest_worker::{DigestPriority, MAX_LANES_PER_DIGEST_PASS};
 pub use disk_pressure::{DiskFullPolicy, EarlyDeletion};
 pub use effects::frame_index_update;
+pub use eviction::LaneEviction;
 pub use handle::{QueuePermit, ShardHandle};
 pub use host::{ErasedShardLookup, ShardHost, ShardHostConfig, ShardOpenError, VolumeUsage};
 pub use io::{

@@ -7,6 +7,7 @@
 //! The settings do not apply to an ordered stream's order records, which are kept until their events are deleted.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use meridian_storage::{FRAME_HEADER_BYTES, FrameHeader};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, StreamId, Timestamp};
 
+use crate::eviction::LaneEviction;
+use crate::retention_clock::last_retention_time;
 use crate::{LogReader, ReadError};
 
 /// The retention settings that apply to each lane of a stream on this node.
@@ -37,6 +40,8 @@ pub struct LaneRetention {
     pub restored_at: Option<Timestamp>,
     /// The size limit applies only once the events from this offset on exceed it.
     pub size_counts_from: Offset,
+    /// The lanes whose uploaded events may be evicted.
+    pub evictions: BTreeMap<Lane, LaneEviction>,
 }
 
 /// Returns the retention settings of a stream. `None` means that everything is retained for now.
@@ -82,18 +87,33 @@ impl LaneRetention {
         state: &LaneState,
         now: Timestamp,
     ) -> Result<Offset, ReadError> {
+        let expired = self.expired_offsets(reader, lane, state, now)?;
+        Ok(reader.retention_holds().first_offset_held_for_mirrors(
+            reader.index(),
+            (lane, state.shard),
+            expired,
+        )?)
+    }
+
+    /// Returns the offsets to delete unless they are held for other regions. Earlier offsets are never held.
+    pub(crate) fn expired_offsets(
+        &self,
+        reader: &LogReader,
+        lane: Lane,
+        state: &LaneState,
+        now: Timestamp,
+    ) -> Result<Range<Offset>, ReadError> {
         if self.is_deleted {
-            return Ok(state.end_offset);
+            return Ok(state.end_offset..state.end_offset);
         }
         let mut start_offset = state.start_offset;
         if lane.partition == ORDER_PARTITION {
             let holds = reader.retention_holds();
             let Some((needed_from, stored_at)) = holds.take_order_lane_trim_limit(lane) else {
-                return Ok(start_offset);
+                return Ok(start_offset..start_offset);
             };
             let older_end = first_offset_after_time(reader, lane, state, start_offset, stored_at)?;
-            let released = start_offset..needed_from.min(older_end).max(start_offset);
-            return Ok(holds.first_offset_held_for_mirrors(reader.index(), (lane, state.shard), released)?);
+            return Ok(start_offset..needed_from.min(older_end).max(start_offset));
         }
         if let Some(trim_cursor) = &self.trim_cursor
             && trim_cursor.next(lane.origin, lane.partition) > start_offset
@@ -137,14 +157,10 @@ impl LaneRetention {
             let fences = reader.state_rows(state.shard, &prefix, None, usize::MAX)?;
             if fences.iter().any(|fence| fence.value == BACKUP_ERA_FENCE) {
                 // The limits come from a catalog that lacks the restore.
-                return Ok(trim_point);
+                return Ok(trim_point..trim_point);
             }
         }
-        Ok(reader.retention_holds().first_offset_held_for_mirrors(
-            reader.index(),
-            lane_key,
-            trim_point..start_offset,
-        )?)
+        Ok(trim_point..start_offset)
     }
 }
 
@@ -204,6 +220,25 @@ fn end_of_later_frame_up_to(
 }
 
 impl LogReader {
+    /// Returns the time that the last retention check used, which ignores jumps of the system clock.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn retention_time(&self) -> Result<Option<Timestamp>, ReadError> {
+        Ok(last_retention_time(self.index())?)
+    }
+
+    /// Returns a number that increases before another node's checkpoint or deletion removes any offsets from this node.
+    /// After a catalog read barrier that starts later, the catalog has the uploads that allowed those losses.
+    pub fn last_loss_generation(&self) -> u64 {
+        self.index().lane_changes().last_loss_generation()
+    }
+
+    /// Returns the [generation](Self::last_loss_generation) of the stream's last loss. A restart counts as generation 1.
+    pub fn loss_generation(&self, stream: StreamId) -> u64 {
+        self.index().lane_changes().loss_generation(stream)
+    }
+
     /// Returns the header of the lane's first stored frame that ends after `from`.
     ///
     /// # Errors

@@ -41,7 +41,7 @@ impl RetentionClock {
             None => {
                 self.time_since_clock_jump =
                     read_stored_u64(index, TIME_SINCE_CLOCK_JUMP_KEY)?.map(Duration::from_millis);
-                (read_stored_u64(index, &[])?.map(Timestamp).or(newest_event_time(index)?), Duration::ZERO)
+                (last_retention_time(index)?.or(newest_event_time(index)?), Duration::ZERO)
             }
         };
         let previously_distrusted_for = self.time_since_clock_jump.take();
@@ -73,6 +73,11 @@ impl RetentionClock {
         }
         Ok(now)
     }
+}
+
+/// Returns the time that the last retention check used.
+pub(crate) fn last_retention_time(index: &Index) -> Result<Option<Timestamp>, IndexError> {
+    Ok(read_stored_u64(index, &[])?.map(Timestamp))
 }
 
 /// Adds a duration to a timestamp, saturating on overflow.

@@ -2,7 +2,7 @@
 //! that reached this node only recently are also kept, so that consumers have time to read them.
 //!
 //! The data held for other regions can exceed its size limit for at most one retention pass. Nothing is held on a full
-//! disk. Holds do not apply to explicit trims or deleted streams.
+//! disk. Holds also delay evictions, but do not apply to explicit trims or deleted streams.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;

@@ -14,7 +14,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{
     FeatureLevel, RetentionPolicy as CatalogRetention, ShardWriteKind, StreamRow, shard_accepts_write,
 };
-use meridian_region::{BootstrapError, GapRecorder, diverged_shards, mirrored_seq_lookup};
+use meridian_region::{BootstrapError, EvictionLimits, GapRecorder, diverged_shards, mirrored_seq_lookup};
 use meridian_shard::{
     CleanerConfig, CleanupReport, EarlyDeletion, FileRetirer, LaneEra, LaneRetention, RetentionLookup,
     ScrubConfig, Scrubber, ShardElectionResult, ShardHost, ShardHostConfig, ShardPlacementView,
@@ -93,6 +93,7 @@ impl ShardPlacementView for CatalogBackedPlacement {
 /// The node's open storage and its background tasks.
 pub(super) struct Storage {
     pub shard_host: Arc<ShardHost>,
+    pub eviction_limits: EvictionLimits,
     pub mark_file: Arc<VolumeMarkFile>,
     writer: WriterHandle,
     writer_thread: std::thread::JoinHandle<()>,
@@ -211,6 +212,7 @@ impl Storage {
             .reader()
             .retention_holds()
             .set_policy(fully_mirrored_seq_of.clone(), node.config.storage.held_for_regions.get());
+        let eviction_limits = EvictionLimits::new(node.local_origin, node.durable_marks.clone());
         let mut tasks = JoinSet::new();
         spawn_scrub_tasks(&mut tasks, node, &shard_host, &writer, damage);
         tasks.spawn(run_mark_writer(mark_file.clone()));
@@ -228,7 +230,7 @@ impl Storage {
             };
             let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
             let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
-            let region = node.region.clone();
+            let (region, eviction_limits) = (node.region.clone(), eviction_limits.clone());
             let retention_lookup: RetentionLookup = Arc::new(move |stream| {
                 let CatalogRetention {
                     max_age,
@@ -252,6 +254,7 @@ impl Storage {
                     is_deleted: is_stream_deleted,
                     restored_at,
                     size_counts_from,
+                    evictions: eviction_limits.of_stream(&catalog.state(), stream),
                 })
             });
             let disk_full_policy = match storage_config.when_full {
@@ -268,6 +271,8 @@ impl Storage {
                     .dropped_early_events
                     .inc_by(cleanup_report.early_deletions.iter().map(EarlyDeletion::event_count).sum());
                 metrics.dropped_bytes.inc_by(cleanup_report.deleted_bytes);
+                metrics.tier_evicted_events.inc_by(cleanup_report.evicted_events);
+                metrics.tier_evicted_bytes.inc_by(cleanup_report.evicted_bytes);
                 metrics.settled_files.inc_by(cleanup_report.compacted_file_count);
                 if !cleanup_report.early_deletions.is_empty() {
                     let gap_recorder = gap_recorder.clone();
@@ -297,7 +302,7 @@ impl Storage {
                 }
             }
         });
-        Ok(Self { shard_host, mark_file, writer, writer_thread, tasks })
+        Ok(Self { shard_host, eviction_limits, mark_file, writer, writer_thread, tasks })
     }
 
     /// Stops the shards and waits until all their writes are on disk.

@@ -7,7 +7,7 @@ use meridian_mirror::HistoryLimit;
 use meridian_types::{Incarnation, NodeId, Origin, RegionName, Seq, ShardId};
 
 use crate::inputs::ShardCatalog;
-use crate::sources::history_limit;
+use crate::sources::{history_limit, needs_whole_history};
 
 /// A `ShardCatalog` that is backed by the cluster's catalog.
 pub struct CatalogBackedShardCatalog {
@@ -44,10 +44,7 @@ impl ShardCatalog for CatalogBackedShardCatalog {
     fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit> {
         let state = self.catalog.state();
         let limit = history_limit(state.region_by_name(region)?)?;
-        let compact_only = state.streams().filter(|row| {
-            state.compaction_policy(row.id).is_some()
-                && row.settings.retention_ms_and_bytes_in(region) == (None, None)
-        });
+        let compact_only = state.streams().filter(|row| needs_whole_history(&state, row, region));
         Some(HistoryLimit { compact_only_streams: compact_only.map(|row| row.id).collect(), ..limit })
     }
 

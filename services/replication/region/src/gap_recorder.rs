@@ -22,7 +22,10 @@ use parking_lot::Mutex;
 
 use crate::gaps::{self, Gap, GapCause};
 use crate::region::Region;
-use crate::sources::history_limit;
+use crate::sources::{history_limit, needs_whole_history};
+use crate::tier_coverage::{
+    intersect_ranges, is_tiered_elsewhere, ranges_tiered_elsewhere, subtract_ranges, tiered_or_expired_ranges,
+};
 
 /// How long an expired gap stays listed, so that an operator can find out why the gap was reported to readers.
 const EXPIRED_GAP_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -66,18 +69,55 @@ impl GapStatus {
             };
         }
         // The events do not count as missed if this region would have deleted them anyway: either they have expired
-        // here, or this region's retention is at least as strict as the origin's.
+        // here, or this region's retention is at least as strict as the origin's and they were not merely evicted.
+        let evicted =
+            intersect_ranges(Some(gap.offsets()), &ranges_tiered_elsewhere(state, lane, local_region));
         if is_expired
-            || is_retention_at_least_as_strict(
-                &retention,
-                &state.retention_policy(lane.stream, lane.origin.region),
-            )
+            || evicted.is_empty()
+                && is_retention_at_least_as_strict(
+                    &retention,
+                    &state.retention_policy(lane.stream, lane.origin.region),
+                )
         {
             if is_within_list_retention { Self::Expired } else { Self::NoLongerRelevant }
         } else {
             Self::WithinRetention
         }
     }
+}
+
+/// Returns the parts of a gap that still matter and that the region's bucket does not fill, each with its status. A
+/// part is either wholly in the buckets of other regions, or not at all.
+pub fn unfilled_gaps(gap: &Gap, state: &Catalog, region: RegionId, now: Timestamp) -> Vec<(Gap, GapStatus)> {
+    let missing = subtract_ranges(Some(gap.offsets()), &tiered_or_expired_ranges(state, gap.lane, region));
+    let elsewhere = ranges_tiered_elsewhere(state, gap.lane, region);
+    let mut parts =
+        [intersect_ranges(missing.clone(), &elsewhere), subtract_ranges(missing, &elsewhere)].concat();
+    parts.sort_by_key(|part| part.start);
+    let evaluated = parts.into_iter().map(|part| {
+        let part = Gap { start_offset: part.start, end_offset: part.end, ..gap.clone() };
+        let status = GapStatus::evaluate(&part, state, region, now);
+        (part, status)
+    });
+    evaluated.filter(|(_, status)| *status != GapStatus::NoLongerRelevant).collect()
+}
+
+/// Returns the part of a gap that other regions may have evicted and that `region` wants. Unlike deleted events, it
+/// counts as a gap even if it is older than the region's mirror.
+fn evicted_history(gap: &Gap, state: &Catalog, region: &RegionRow, now: Timestamp) -> Option<Gap> {
+    let lane = gap.lane;
+    if !is_tiered_elsewhere(state, lane.stream, region.id)
+        || has_gap_expired(gap, &state.retention_policy(lane.stream, region.id), now)
+    {
+        return None;
+    }
+    let is_excluded = region.history_start().is_some_and(|start| gap.newest_event_received_at < start)
+        && lane.origin.region != region.id
+        && !needs_whole_history(state, state.stream(lane.stream)?, &region.name);
+    let others = state.tiers().of_stream(lane.stream).filter(|tier| tier.region != region.id);
+    let tier_start = others.filter_map(|tier| Some(tier.lanes.get(&lane)?.start)).min();
+    let start_offset = gap.start_offset.max(tier_start.unwrap_or_default());
+    (!is_excluded && start_offset < gap.end_offset).then(|| Gap { start_offset, ..gap.clone() })
 }
 
 fn has_gap_expired(gap: &Gap, retention: &RetentionPolicy, now: Timestamp) -> bool {
@@ -116,6 +156,9 @@ fn is_history_region_would_not_keep(
     now: Timestamp,
 ) -> bool {
     let gap = never_received_gap(lane, Offset::ZERO, dropped, now);
+    if evicted_history(&gap, state, region, now).is_some() {
+        return false;
+    }
     history_limit(region).is_some_and(|limit| limit.excludes(lane.origin, dropped.tenant, dropped.last_hlc))
         || region.added_at.is_some_and(|added_at| gap.newest_event_received_at < added_at)
             && !is_gap_worth_searching(&gap, state, region.id, now)
@@ -231,20 +274,27 @@ impl GapRecorder {
         dropped_run: DroppedFrameRun,
         unreachable_regions: Vec<RegionName>,
     ) {
-        let (mut evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
-        // Events received before this region began to mirror the shard do not count as a gap.
-        evaluated_gaps.retain(|(gap, _)| {
-            started_at.is_none_or(|started_at| gap.newest_event_received_at >= started_at)
-        });
-        if evaluated_gaps.is_empty() {
+        let (evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
+        let (state, now) = (self.catalog.state(), self.clock.now());
+        let local_region = state.region_by_name(&self.region.0.identity.region);
+        let (mut gaps, mut events) = (Vec::new(), 0);
+        for (mut gap, _) in evaluated_gaps {
+            gap.unreachable_regions.clone_from(&unreachable_regions);
+            let evicted = local_region.and_then(|region| evicted_history(&gap, &state, region, now));
+            // Deleted events from before this region began to mirror the shard do not count as a gap.
+            if started_at.is_none_or(|started_at| gap.newest_event_received_at >= started_at) {
+                events += gap.event_count().saturating_sub(evicted.as_ref().map_or(0, Gap::event_count));
+                gaps.push(gap);
+            } else {
+                gaps.extend(evicted);
+            }
+        }
+        if gaps.is_empty() {
             return;
         }
-        let events: u64 = evaluated_gaps.iter().map(|(gap, _)| gap.event_count()).sum();
-        tracing::warn!(%shard, events, lanes = evaluated_gaps.len(), "this region cannot mirror some events, because every other region has already deleted them");
-        let gaps = evaluated_gaps
-            .into_iter()
-            .map(|(gap, _)| Gap { unreachable_regions: unreachable_regions.clone(), ..gap })
-            .collect();
+        if events > 0 {
+            tracing::warn!(%shard, events, lanes = gaps.len(), "this region cannot mirror some events, because every other region has already deleted them");
+        }
         self.store_and_broadcast_gaps(gaps).await;
     }
 
@@ -351,9 +401,60 @@ mod tests {
     use meridian_types::{Cursor, Hlc, NodeId, Origin, Partition, StreamId, StreamName, TenantId};
 
     use super::*;
-    use crate::tests_support::{build_catalog, region_name};
+    use crate::tests_support::{TIERED_LANE, build_catalog, build_tiered_catalog, region_name, upload};
 
     const DAY_MS: u64 = 24 * 3_600_000;
+
+    fn tiered_gap() -> Gap {
+        Gap {
+            lane: TIERED_LANE,
+            start_offset: Offset::ZERO,
+            end_offset: Offset(50),
+            skipped_at: Timestamp(20),
+            newest_event_received_at: Timestamp(10),
+            unreachable_regions: vec![],
+            cause: GapCause::NeverReceived,
+        }
+    }
+
+    #[test]
+    fn evicted_events_are_missing_until_the_local_bucket_has_them() {
+        use GapStatus::{Expired, WithinRetention};
+        let mut state = build_tiered_catalog();
+        let parts = |state: &Catalog| -> Vec<_> {
+            let parts = unfilled_gaps(&tiered_gap(), state, RegionId(2), Timestamp(30)).into_iter();
+            parts.map(|(gap, status)| (gap.start_offset.0..gap.end_offset.0, status)).collect()
+        };
+        assert_eq!(parts(&state), [(0..50, Expired)]);
+        upload(&mut state, 1, 10..90);
+        assert_eq!(parts(&state), [(0..10, Expired), (10..50, WithinRetention)]);
+        upload(&mut state, 2, 10..30);
+        assert_eq!(parts(&state), [(0..10, Expired), (30..50, WithinRetention)]);
+        upload(&mut state, 2, 0..60);
+        assert_eq!(parts(&state), []);
+    }
+
+    #[test]
+    fn added_region_records_evicted_history_that_it_wants() {
+        let mut state = build_tiered_catalog();
+        let recorded = |state: &Catalog, from: Option<u64>, now: u64| {
+            let region = RegionRow {
+                added_at: Some(Timestamp(20)),
+                copy_history_from: from.map(Timestamp),
+                ..RegionRow::clone(state.region(RegionId(3)).unwrap())
+            };
+            evicted_history(&tiered_gap(), state, &region, Timestamp(now)).map(|gap| gap.offsets())
+        };
+        assert_eq!(recorded(&state, None, 30), None, "no region has a bucket");
+        upload(&mut state, 1, 10..20);
+        assert_eq!(
+            recorded(&state, None, 30),
+            Some(Offset(10)..Offset(50)),
+            "the catalog may lack an upload"
+        );
+        assert_eq!(recorded(&state, Some(15), 30), None, "excluded by --from");
+        assert_eq!(recorded(&state, None, 2 * DAY_MS), None, "expired");
+    }
 
     #[test]
     fn added_region_skips_old_events_unless_its_source_may_keep_less() {

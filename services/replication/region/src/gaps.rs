@@ -51,6 +51,10 @@ impl Gap {
         self.end_offset.count_since(self.start_offset)
     }
 
+    pub fn offsets(&self) -> std::ops::Range<Offset> {
+        self.start_offset..self.end_offset
+    }
+
     /// Returns a lower bound on when Meridian received the missing events.
     pub fn earliest_event_received_at(&self) -> Timestamp {
         match self.cause {
@@ -75,7 +79,7 @@ impl Gap {
     }
 
     /// Decodes a gap. Returns `None` if it has no lane or an empty range.
-    fn from_wire(gap: &v1::RegionGap) -> Option<Self> {
+    pub fn from_wire(gap: &v1::RegionGap) -> Option<Self> {
         let lane = Lane::try_from(gap.lane.as_ref()?).ok()?;
         let unreachable_regions =
             gap.unasked.iter().filter_map(|name| RegionName::new(name.as_str()).ok()).collect();

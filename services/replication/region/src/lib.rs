@@ -19,6 +19,7 @@ mod divergence;
 mod driver_clock;
 mod driver_runner;
 mod elections;
+mod eviction_limits;
 mod feeds;
 mod forward;
 mod freshness;
@@ -56,6 +57,7 @@ mod split_brain;
 mod stop_states;
 #[cfg(test)]
 mod tests_support;
+pub mod tier_coverage;
 
 pub use agent::RegionAgent;
 pub use auto_restore::{
@@ -72,7 +74,8 @@ pub use catalog_members::reconcile_catalog_members;
 pub use catalog_shards::CatalogBackedShardCatalog;
 pub use config::RegionConfig;
 pub use convert::{forward_result_from_wire, forward_result_to_wire, publish_from_wire, publish_to_wire};
-pub use gap_recorder::{GapRecorder, GapStatus};
+pub use eviction_limits::EvictionLimits;
+pub use gap_recorder::{GapRecorder, GapStatus, unfilled_gaps};
 pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_region_restored;
@@ -82,7 +85,7 @@ pub use link_policy::CatalogLinkPolicy;
 pub use majority_starts::adopt_majority_starts;
 pub use membership::reconcile_nodes;
 pub use mirror_floor::mirrored_seq_lookup;
-pub use mirror_repair::{HomePublisher, PrecedingCutLookup, repair_mirrors};
+pub use mirror_repair::{HomePublisher, PrecedingCutLookup, RemoteBatch, RemoteLaneReader, repair_mirrors};
 pub use mirror_rewind::{diverged_shards, wait_for_rewind_request};
 pub use operator_changes::PlacementChangeError;
 pub use presence::NodeLiveness;

@@ -7,7 +7,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, RegionState};
 use meridian_mirror::{DurableMark, DurableMarks};
 use meridian_shard::MirroredSeqLookup;
-use meridian_types::{Origin, RegionName, Seq, ShardId};
+use meridian_types::{Origin, RegionId, RegionName, Seq, ShardId};
 
 /// Builds a function that returns the last seq of a shard that all other regions have mirrored. It covers only shards
 /// written by `local_origin`, because only a shard's origin retains frames for mirrors.
@@ -25,8 +25,19 @@ pub fn mirrored_seq_lookup(
 /// Returns the seq up to which every other region has durably mirrored a shard. A region that has not reported since
 /// this node started counts as having no frames, unless it is joining: an abandoned join must not block retention.
 fn min_mirrored_seq(state: &Catalog, shard: ShardId, marks: &[(RegionName, DurableMark)]) -> Seq {
+    min_mirrored_seq_in(state, shard, marks, |_| true)
+}
+
+/// Like [`min_mirrored_seq`], for only some regions.
+pub(crate) fn min_mirrored_seq_in(
+    state: &Catalog,
+    shard: ShardId,
+    marks: &[(RegionName, DurableMark)],
+    is_included: impl Fn(RegionId) -> bool,
+) -> Seq {
     let other_regions = state
         .event_storing_regions()
+        .filter(|region| is_included(region.id))
         .filter(|region| region.id != shard.origin.region && state.may_store_shard(region.id, shard.no));
     let regions_with_nodes =
         other_regions.filter(|region| !state.nodes_without_replacement(&region.name).is_empty());

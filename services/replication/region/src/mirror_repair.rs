@@ -4,6 +4,7 @@
 //! started afresh at any point. The catalog holds the order resets, which a later repair must finish.
 
 mod effects;
+mod evicted;
 mod selection;
 
 use std::collections::BTreeMap;
@@ -24,6 +25,8 @@ use tonic::{Response, Status};
 use v1::mirror_repair::Phase;
 
 use self::effects::describe_effects;
+use self::evicted::EvictedEvents;
+pub use self::evicted::{RemoteBatch, RemoteLaneReader};
 use self::selection::{is_committed_in_one_history, select_batches};
 use crate::batch_outcome::BatchOutcome;
 use crate::divergence::compare_logs;
@@ -80,6 +83,7 @@ pub async fn repair_mirrors(
     request: v1::RepairMirrorsRequest,
     home_publisher: &HomePublisher,
     find_preceding_cut: &PrecedingCutLookup,
+    read_lane: &RemoteLaneReader,
 ) -> Result<v1::RepairMirrorsResponse, ApiError> {
     if request.region != region.0.identity.region.as_str() {
         let message = format!(
@@ -104,7 +108,8 @@ pub async fn repair_mirrors(
             "a repair cannot continue a dry run, which has published nothing; start without `shards`";
         return Err(ApiError::new(Reason::InvalidArgument, message));
     }
-    let repairer = MirrorRepairer { region, cluster, home_publisher, origin, is_dry_run: request.dry_run };
+    let repairer =
+        MirrorRepairer { region, cluster, home_publisher, read_lane, origin, is_dry_run: request.dry_run };
     let mut shards = request.shards;
     let is_copying = |repair: &v1::MirrorRepair| matches!(repair.phase(), Phase::Mirrors | Phase::Origin);
     if shards.is_empty() {
@@ -139,6 +144,7 @@ struct MirrorRepairer<'a> {
     region: &'a Region,
     cluster: &'a ClusterAccess,
     home_publisher: &'a HomePublisher,
+    read_lane: &'a RemoteLaneReader,
     origin: Origin,
     is_dry_run: bool,
 }
@@ -318,6 +324,7 @@ impl MirrorRepairer<'_> {
             repair.origin_end_seq =
                 copies.get(&leader).ok_or_else(|| node_error(leader, "no replica"))?.end.seq.0;
             repair.copied_seq = last_common_seq(&repair.copies);
+            repair.lanes.iter_mut().for_each(|row| row.copied_offset = None);
             repair.set_phase(Phase::Origin);
             return Ok(());
         }
@@ -330,11 +337,19 @@ impl MirrorRepairer<'_> {
             repair.starts_era = true;
             return if self.is_dry_run { Ok(()) } else { self.begin_restore(shard).await };
         }
-        let frames = select_batches(repair, selection::split_compacted_frames(frames)?, |id| {
+        let new_row = |id| {
             let (stream, home_region) =
                 (catalog.stream(id)?.name.to_string(), self.remote_home(&catalog, id).unwrap_or_default());
             Some(v1::RepairedLane { stream, home_region, ..Default::default() })
-        });
+        };
+        // Evicted events go first, because they precede their lane's stored frames.
+        let evicted = EvictedEvents { catalog: &catalog, read_lane: self.read_lane, leader };
+        let evicted_frames = Box::pin(evicted.next_frames(repair, &frames, new_row)).await?;
+        let (frames, last_seq) = match evicted_frames {
+            Some(evicted_frames) => (evicted_frames, repair.copied_seq),
+            None => (selection::split_compacted_frames(frames)?, last_seq),
+        };
+        let frames = select_batches(repair, frames, new_row);
         if !self.is_dry_run {
             let mut used_eras = BTreeMap::new();
             for row in &repair.lanes {

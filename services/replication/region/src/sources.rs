@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
-use meridian_metadata::catalog::{Catalog, NodeRow, RegionRow, RegionState};
+use meridian_metadata::catalog::{Catalog, NodeRow, RegionRow, RegionState, StreamRow};
 use meridian_mirror::{HistoryLimit, KnownNodes, RepairSources, SourceNode};
 use meridian_types::RegionName;
 
@@ -24,6 +24,12 @@ pub fn remote_nodes_lookup(local_region: RegionName, catalog: CatalogHandle) -> 
 /// Returns the limit on the history that `region` copies, if it has one.
 pub(crate) fn history_limit(region: &RegionRow) -> Option<HistoryLimit> {
     region.history_start().map(|copy_history_from| HistoryLimit::new(region.id, copy_history_from))
+}
+
+/// Whether a stream is exempt from a region's history limit, because only log compaction removes its events.
+pub(crate) fn needs_whole_history(catalog: &Catalog, stream: &StreamRow, region: &RegionName) -> bool {
+    catalog.compaction_policy(stream.id).is_some()
+        && stream.settings.retention_ms_and_bytes_in(region) == (None, None)
 }
 
 /// Returns the other regions from which `local_region` may copy the history of `origin`. A region qualifies if it has

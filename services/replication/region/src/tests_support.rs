@@ -1,9 +1,16 @@
 //! Builds catalogs for this crate's tests.
 
+use std::ops::Range;
+
 use meridian_metadata::catalog::{
-    BootstrapCluster, Catalog, CatalogChange, Command, MAX_FEATURE_LEVEL, NodeRow, RegionRow,
+    BootstrapCluster, Catalog, CatalogChange, Command, CreateStream, MAX_FEATURE_LEVEL, NodeRow, RegionRow,
+    StreamSettings, TenantKey, TierChange, TierLane,
 };
-use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName, Timestamp};
+use meridian_types::settings::{LocalRetention, Setting as _};
+use meridian_types::{
+    ClusterUuid, DiskUuid, Lane, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId,
+    StreamName, TenantId, Timestamp,
+};
 
 pub fn region_name(region: &str) -> RegionName {
     RegionName::new(region).unwrap()
@@ -34,4 +41,40 @@ pub fn build_catalog(regions: &[&str]) -> Catalog {
     let mut catalog = Catalog::default();
     catalog.apply(Command::new(Timestamp(1), CatalogChange::BootstrapCluster(genesis))).unwrap();
     catalog
+}
+
+pub const TIERED_LANE: Lane =
+    Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
+
+/// Builds a catalog with the regions us, eu and ap, and a tiered stream with a total retention of one day.
+pub fn build_tiered_catalog() -> Catalog {
+    let mut catalog = build_catalog(&["us", "eu", "ap"]);
+    let settings = StreamSettings {
+        partitions: 1,
+        retention_ms: Some(24 * 3_600_000),
+        labels: [(LocalRetention::LABEL.to_owned(), "0".to_owned())].into(),
+        ..StreamSettings::default()
+    };
+    let create =
+        CreateStream { tenant: TenantId::DEFAULT, name: StreamName::new("orders").unwrap(), settings };
+    catalog.apply(Command::new(Timestamp(1), CatalogChange::CreateStream(create))).unwrap();
+    catalog
+}
+
+/// Gives a region a bucket that holds these offsets of [`TIERED_LANE`].
+pub fn upload(catalog: &mut Catalog, region: u16, offsets: Range<u64>) {
+    let (region, mut changes) = (RegionId(region), Vec::new());
+    if catalog.tiers().store_id(region).is_none() {
+        let key = TenantKey { tenant_id: TenantId::DEFAULT.0, version: 1, ..TenantKey::default() };
+        let setup = [TierChange::RegisterStore("1".to_owned()), TierChange::PutKey(key)];
+        changes.extend(setup.map(|change| CatalogChange::from_tier_change(region, change)));
+    }
+    let current = catalog.tier_or_empty(catalog.stream(TIERED_LANE.stream).unwrap(), region);
+    let mut next = (*current).clone();
+    let lane = TierLane { start: Offset(offsets.start), end: Offset(offsets.end), ..TierLane::default() };
+    (next.manifest, next.key_version, next.lanes) = ("manifest".into(), 1, [(TIERED_LANE, lane)].into());
+    changes.push(CatalogChange::commit_tier(&current, &next));
+    for change in changes {
+        catalog.apply(Command::new(Timestamp(1), change)).unwrap();
+    }
 }

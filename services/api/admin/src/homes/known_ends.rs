@@ -1,4 +1,4 @@
-//! Finds the segments, cuts and commits that refer to the events of a shard that is being restored.
+//! Finds the segments, cuts, commits and uploads that refer to the events of a shard that is being restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +42,13 @@ async fn find_known_ends(admin: Admin, shard: ShardId) -> Result<BTreeMap<Lane, 
     let found = join_all(lookups).await.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
     for (lane, end) in found {
         ends.entry(lane).and_modify(|known| *known = end.max(*known));
+    }
+    let tiers = catalog.event_storing_regions().flat_map(|region| catalog.tiers().in_region(region.id));
+    for (lane, tiered) in tiers.filter(|tier| !catalog.is_restoring(tier.stream)).flat_map(|tier| &tier.lanes)
+    {
+        if catalog.shard_of(*lane) == Some(shard) {
+            ends.entry(*lane).or_insert(tiered.end);
+        }
     }
     Ok(ends)
 }

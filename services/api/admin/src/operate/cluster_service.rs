@@ -309,7 +309,9 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         let sequencer = self.0.gateway().sequencer().clone();
         let cuts: Box<meridian_region::PrecedingCutLookup> =
             Box::new(move |lane, offset| Box::pin(sequencer.clone().cut_before_record(lane, offset)));
-        let step = Box::pin(meridian_region::repair_mirrors(self.0.region(), request, &*publisher, &*cuts));
+        let lanes = super::repair_reads::remote_lane_reader(self.0.clone());
+        let step =
+            Box::pin(meridian_region::repair_mirrors(self.0.region(), request, &*publisher, &*cuts, &*lanes));
         self.0.gateway().to_grpc_response(step.await)
     }
 

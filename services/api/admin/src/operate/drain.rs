@@ -7,11 +7,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use meridian_metadata::catalog::{self, NodeLogReport, ReplicaLogReport};
 use meridian_reads::local_replicas::run_blocking;
-use meridian_region::GapStatus;
+use meridian_region::tier_coverage::{is_tiered_elsewhere, ranges_tiered_elsewhere, subtract_ranges};
+use meridian_region::{Gap, GapStatus};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{NodeId, RegionId, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 
+use super::tier_drain::TierGaps;
 use crate::admin::Admin;
 
 /// Time allowed for other regions to mirror the frames that a leaving region has reported. Consumer groups keep writing
@@ -23,7 +25,7 @@ const LOG_ENDS_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 pub(super) type LogEndsByNode = BTreeMap<NodeId, v1::ReadLogEndsResponse>;
 
 /// Checks that every node of `region` has applied catalog revision `revision`, and that other regions have mirrored the
-/// frames of `region` in the shards that `is_included` selects. Takes at least a second.
+/// frames of `region` in the shards that `is_included` selects, and have its tiered events. Takes at least a second.
 ///
 /// # Errors
 /// The unmet condition, as a phrase that follows "waiting for".
@@ -35,7 +37,8 @@ pub async fn check_region_drained(
 ) -> Result<(), String> {
     let earlier = node_log_reports_from_wire(&query_log_ends(admin, |other| other == region, None).await);
     tokio::time::sleep(TIME_FOR_MIRRORS_TO_CATCH_UP).await;
-    let mut reports = node_log_reports_from_wire(&query_log_ends(admin, |_| true, None).await);
+    let responses = query_log_ends(admin, |_| true, None).await;
+    let mut reports = node_log_reports_from_wire(&responses);
     let state = admin.catalog().state();
     for node in state.nodes().filter(|node| node.region == region) {
         // Take the log ends from the first query, but the open transactions from both queries. Only the second query
@@ -49,7 +52,17 @@ pub async fn check_region_drained(
         }
         reports.insert(node.id, report);
     }
-    catalog::check_region_drained(&state, region, revision, &reports, is_included)
+    catalog::check_region_drained(&state, region, revision, &reports, &is_included)?;
+    let discards_history =
+        state.region(region).and_then(|row| row.removal).is_some_and(|removal| removal.discards_history);
+    if discards_history || state.tiers().store_id(region).is_none() {
+        return Ok(());
+    }
+    // The catalog must have the uploads that caused the reported gaps.
+    let barrier = admin.catalog().read_barrier(LOG_ENDS_QUERY_TIMEOUT).await;
+    barrier.map_err(|_| "a majority of the catalog's voters".to_owned())?;
+    let state = admin.catalog().state();
+    TierGaps::from_reports(&state, &responses).check_drained(&state, region, is_included)
 }
 
 /// Queries the log ends of every node in the regions that `is_asked` selects. If `lanes_of` is set, the nodes also
@@ -145,16 +158,26 @@ pub(crate) async fn local_log_ends(
             hlc: row.last_hlc.0,
             outside_replica_set: admin.is_placed_elsewhere(row.shard),
         });
+    // A mirror records a gap before it skips the frames, so the gaps must be read after the ends of the logs.
+    let (gaps, region) = (admin.reads().active_gaps(), local_origin.region);
+    let tier_gaps = gaps.iter().filter(|(gap, _)| is_tiered_elsewhere(&state, gap.lane.stream, region));
+    // A drain waits for these gaps to be filled, so they need not prevent its start.
+    let is_being_filled = |gap: &Gap| {
+        state.tiering_policy(gap.lane.stream, region).is_some()
+            && subtract_ranges(Some(gap.offsets()), &ranges_tiered_elsewhere(&state, gap.lane, region))
+                .is_empty()
+    };
     let gap_holders =
-        admin.reads().active_gaps().into_iter().filter(|(_, status)| *status == GapStatus::WithinRetention);
+        gaps.iter().filter(|(gap, status)| *status == GapStatus::WithinRetention && !is_being_filled(gap));
     let sole_gap_holders: BTreeSet<String> = gap_holders
-        .map(|(gap, _)| admin.regions_by_gap().regions_holding(&gap))
+        .map(|(gap, _)| admin.regions_by_gap().regions_holding(&state, gap))
         .filter(|holders| holders.len() == 1)
         .flatten()
         .map(|region| region.to_string())
         .collect();
     Ok(v1::ReadLogEndsResponse {
         sole_gap_holders: sole_gap_holders.into_iter().collect(),
+        tier_gaps: tier_gaps.map(|(gap, _)| gap.to_wire()).collect(),
         catalog_revision: state.revision(),
         shards: shards.collect(),
         lanes: lanes.collect(),

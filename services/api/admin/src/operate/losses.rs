@@ -7,12 +7,12 @@ use meridian_metadata::catalog::{
     Catalog, CatalogChange, CatalogError, Command, FeatureLevel, RegionRemovalStep,
 };
 use meridian_reads::skipped_history::uncovered_ranges;
-use meridian_types::{
-    Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardId, TenantId, Timestamp, writer_name,
-};
+use meridian_region::tier_coverage::{intersect_ranges, subtract_ranges, tiered_ranges};
+use meridian_types::{Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardId, Timestamp, writer_name};
 use meridian_wire::v1;
 
 use super::drain::{LogEndsByNode, node_log_reports_from_wire};
+use super::tier_drain::{TierGaps, retains_less_history};
 use crate::consequences::of_change;
 
 /// Maximum number of lanes in a report, so that it fits in one message.
@@ -26,21 +26,6 @@ struct LaneOffsetsAtRemoval {
     surviving_ranges: Vec<Range<u64>>,
     surviving_end_offset: u64,
     last_surviving_hlc: u64,
-}
-
-/// Returns whether region `other` is configured to keep less of the lane's history than `region`. If not, their start
-/// offsets differ only until both have deleted the same expired events.
-fn retains_less_history(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) -> bool {
-    let rows = (catalog.region(other), catalog.region(region), catalog.stream(lane.stream));
-    let (Some(other), Some(region), Some(stream)) = rows else { return false };
-    let may_skip = other.id != lane.origin.region && stream.tenant != TenantId::SYSTEM;
-    let retention = stream.settings.retention_ms_and_bytes_in(&other.name);
-    let (millis, bytes) = stream.settings.retention_ms_and_bytes_in(&region.name);
-    let is_lower =
-        |limit: Option<u64>, than: Option<u64>| limit.unwrap_or(u64::MAX) < than.unwrap_or(u64::MAX);
-    (may_skip && other.history_start().is_some_and(|start| start > stream.created_at))
-        || is_lower(retention.0, millis)
-        || is_lower(retention.1, bytes)
 }
 
 /// Forces the removal in a copy of the catalog, and returns its refusal or its consequences.
@@ -76,18 +61,27 @@ pub(super) fn removal_report(
 
 fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsByNode) -> v1::RemovalLosses {
     let mut ends: BTreeMap<Lane, LaneOffsetsAtRemoval> = BTreeMap::new();
+    let tier_gaps = TierGaps::from_reports(catalog, survey);
     for (node, response) in survey {
         let Some(node_region) = catalog.node(*node).map(|node| node.region) else { continue };
         for row in response.lanes.iter().filter(|row| !row.outside_replica_set) {
             let Some(Ok(lane)) = row.lane.as_ref().map(Lane::try_from) else { continue };
             let ends = ends.entry(lane).or_default();
+            let in_leaving_bucket = tiered_ranges(catalog, lane, region);
             if node_region == region {
+                let start = in_leaving_bucket.first().map_or(row.start, |first| first.start.0.min(row.start));
                 let known = ends.leaving_region_range.take().unwrap_or(row.start..row.end);
-                ends.leaving_region_range = Some(known.start.min(row.start)..known.end.max(row.end));
+                ends.leaving_region_range = Some(known.start.min(start)..known.end.max(row.end));
                 continue;
             }
             let start = if retains_less_history(catalog, node_region, region, lane) { row.start } else { 0 };
-            ends.surviving_ranges.push(start..row.end);
+            let unfilled =
+                intersect_ranges(in_leaving_bucket, &tier_gaps.missing_in(catalog, lane, node_region));
+            let mut surviving = subtract_ranges(Some(Offset(start)..Offset(row.end)), &unfilled);
+            surviving.extend(tiered_ranges(catalog, lane, node_region));
+            ends.surviving_ranges.extend(surviving.iter().map(|range| range.start.0..range.end.0));
+            // This empty range marks the end up to which offsets can be missing.
+            ends.surviving_ranges.push(row.end..row.end);
             if row.end > ends.surviving_end_offset {
                 (ends.surviving_end_offset, ends.last_surviving_hlc) = (row.end, row.hlc);
             }
@@ -203,7 +197,7 @@ mod tests {
         AddRegion, BootstrapCluster, CreateStream, MAX_FEATURE_LEVEL, NodeRow, RegionChange, RegionRow,
         StreamSettings,
     };
-    use meridian_types::{Origin, RegionName, StreamName};
+    use meridian_types::{Origin, RegionName, StreamName, TenantId};
 
     use super::*;
 
@@ -265,6 +259,36 @@ mod tests {
         }
         let lanes = compute_removal_losses(&catalog, US, &survey).lanes;
         lanes.iter().map(|row| (row.first_offset, row.end_offset, row.events)).collect()
+    }
+
+    #[test]
+    fn evicted_events_block_a_drain_and_count_as_lost_until_another_region_has_them() {
+        use meridian_metadata::catalog::{TenantKey, TierChange, TierLane};
+        let mut catalog = catalog();
+        let stream = catalog.streams().find(|stream| stream.tenant == TenantId::DEFAULT).unwrap().clone();
+        let lane = Lane { stream: stream.id, partition: Partition(0), origin: Origin::first(US) };
+        let ends = v1::LaneLogEnd { lane: Some(lane.into()), start: 8, end: 9, ..Default::default() };
+        let us = v1::ReadLogEndsResponse { lanes: vec![ends], ..Default::default() };
+        let gap = v1::RegionGap { lane: Some(lane.into()), first: 3, next: 8, ..Default::default() };
+        let eu = v1::ReadLogEndsResponse { tier_gaps: vec![gap], ..us.clone() };
+        let survey = LogEndsByNode::from([(NodeId(1), us), (NodeId(2), eu)]);
+        for (region, lost_events) in [(US, 5), (RegionId(2), 0)] {
+            let current = catalog.tier_or_empty(&stream, region);
+            let mut next = (*current).clone();
+            (next.manifest, next.key_version) = ("manifest".into(), 1);
+            next.lanes.insert(lane, TierLane { end: Offset(8), ..TierLane::default() });
+            let key = TenantKey { tenant_id: stream.tenant.0, version: 1, ..TenantKey::default() };
+            for change in [
+                CatalogChange::from_tier_change(region, TierChange::RegisterStore("1".to_owned())),
+                CatalogChange::from_tier_change(region, TierChange::PutKey(key)),
+                CatalogChange::commit_tier(&current, &next),
+            ] {
+                catalog.apply(Command::new(Timestamp(9), change)).unwrap();
+            }
+            assert_eq!(compute_removal_losses(&catalog, US, &survey).events, lost_events);
+            let drained = TierGaps::from_reports(&catalog, &survey).check_drained(&catalog, US, |_| true);
+            assert_eq!(drained.is_ok(), lost_events == 0, "{drained:?}");
+        }
     }
 
     #[test]

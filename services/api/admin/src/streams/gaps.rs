@@ -44,7 +44,12 @@ impl Admin {
                 stream: name_if_visible(gap)?,
                 origin_region: origin.map(|row| row.name.to_string()).unwrap_or_default(),
                 is_expired: *status == GapStatus::Expired,
-                held_by: self.regions_by_gap().regions_holding(gap).iter().map(ToString::to_string).collect(),
+                held_by: self
+                    .regions_by_gap()
+                    .regions_holding(&state, gap)
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect(),
                 ..gap.to_wire()
             })
         });
@@ -99,8 +104,10 @@ impl Admin {
 
     /// Sets the gauge of missing events that readers cannot get from any other region.
     pub(crate) fn update_gap_metrics(&self) {
+        let state = self.catalog().state();
         let unrecoverable_gaps = self.reads().active_gaps().into_iter().filter(|(gap, status)| {
-            *status == GapStatus::WithinRetention && self.regions_by_gap().regions_holding(gap).is_empty()
+            *status == GapStatus::WithinRetention
+                && self.regions_by_gap().regions_holding(&state, gap).is_empty()
         });
         let events: u64 = unrecoverable_gaps.map(|(gap, _)| gap.event_count()).sum();
         let label = RegionLabel { region: self.local_node().region.to_string() };

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::publish::batch::deadline_from_timeout;
+use crate::publish::evicted_durability::await_evicted_event;
 use meridian_reads::confirmation::{Unconfirmed, confirm_batch, needs_confirmation};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::residency::first_shard_in_range;
@@ -244,6 +245,12 @@ impl Gateway {
         if found.is_none() && offset < horizon && offset.era() == horizon.era() {
             frame_offset = Offset(horizon.0 - 1);
             found = self.find_frame(lane, frame_offset).await?;
+        }
+        if found.is_none()
+            && let position @ Some(_) =
+                Box::pin(await_evicted_event(self.reads(), (lane, offset), request.regions, deadline)).await?
+        {
+            return Ok(v1::AwaitDurableResponse { position });
         }
         let (frame, hlc) = found.ok_or_else(|| {
             invalid_argument(format!(

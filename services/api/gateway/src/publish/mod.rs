@@ -9,6 +9,7 @@ mod confirm;
 mod contract;
 pub mod durability;
 pub(crate) mod events;
+mod evicted_durability;
 pub mod forwarded;
 pub(crate) mod idempotent;
 pub mod limits;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_shard::histories::expected_chain_hash;
-use meridian_shard::{LaneRetention, RefillStep, ReplicaProgress};
-use meridian_storage::index::MemoryKeyValueStore;
+use meridian_shard::{LaneEviction, LaneRetention, RefillStep, ReplicaProgress};
+use meridian_storage::index::{CompactionResult, MemoryKeyValueStore};
 use meridian_storage::{ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, Seq, StreamId, Timestamp};
 
@@ -243,4 +243,71 @@ fn rejects_a_diverged_frame_between_checkpoints() {
     });
     drop(runtime);
     node.shut_down(process);
+}
+
+/// Runs `test` on a node that has mirrored `frames`.
+fn with_mirrored(frames: Vec<Frame>, test: impl FnOnce(&NodeProcess)) {
+    let (mut node, runtime) = (SimNode::new(4), runtime());
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        mirror(&process, frames, |progress| progress.applied_seq == Seq(FRAME_COUNT)).await;
+        test(&process);
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+#[test]
+fn read_stops_where_the_cache_returns_a_frame_in_place_of_a_checkpoint() {
+    let frames = origin_frames(FRAME_COUNT);
+    with_mirrored(frames.clone(), |process| {
+        // A compaction has replaced frames 198 and 199 in the index, but the tail cache still has them.
+        let mut run = DroppedFrameRun::new(&frames[197].header, Timestamp(0));
+        run.add(&frames[198].header, Timestamp(0));
+        let location = process.index.frame_location(MIRROR_SHARD, Seq(198)).unwrap().unwrap();
+        let result = CompactionResult { dropped_frame_runs: vec![(run, location)], ..Default::default() };
+        process.index.apply_compaction(MIRROR_SHARD, &result, Timestamp(0)).unwrap();
+        let read = process.host.reader().read_applied_frames(MIRROR_SHARD, Seq(190), usize::MAX).unwrap();
+        assert_eq!(Vec::from_iter(read.iter().map(|frame| frame.header.seq.0)), Vec::from_iter(190..=198));
+    });
+}
+
+#[test]
+fn checkpoint_raises_the_loss_generation_of_its_streams() {
+    with_mirrored(log_with_checkpoints(), |process| {
+        let reader = process.host.reader();
+        let [earlier, last, untouched] = [1, 2, 3].map(|stream| reader.loss_generation(StreamId(stream)));
+        assert_eq!((untouched, last), (1, reader.last_loss_generation()));
+        assert!(untouched < earlier && earlier < last, "{earlier}");
+    });
+}
+
+#[test]
+fn evicts_only_events_that_the_bucket_holds() {
+    with_mirrored(log_with_checkpoints(), |process| {
+        let lane = Lane { stream: StreamId(1), partition: Partition(0), origin: MIRROR_SHARD.origin };
+        let reader = process.host.reader();
+        let state = reader.lane_state(lane).unwrap().unwrap();
+        // The event at offset n has the seq and HLC 2n + 1.
+        for (case, uploaded, last_hlc, max_seq, expected_end) in [
+            ("a prefix", vec![(0, 30)], 59, 999, 30),
+            ("more than is due", vec![(0, 100)], 199, 999, 90),
+            ("all but the first event", vec![(1, 100)], 199, 999, 0),
+            ("a gap that only the bucket has", vec![(0, 20), (21, 80)], 159, 999, 20),
+            ("a gap that the replica has too", vec![(0, 50), (51, 80)], 159, 999, 80),
+            ("a lagging region without a bucket", vec![(0, 80)], 159, 19, 10),
+            ("an older history", vec![(0, 30)], 58, 999, 0),
+            ("an older history that ends in the replica's gap", vec![(0, 51)], 98, 999, 0),
+        ] {
+            let eviction = LaneEviction {
+                policy: Default::default(),
+                uploaded: uploaded.into_iter().map(|(start, end)| Offset(start)..Offset(end)).collect(),
+                last_hlc: Hlc(last_hlc),
+                max_seq: Seq(max_seq),
+            };
+            let end = eviction.evictable_end(&reader, lane, &state, Offset::ZERO..Offset(90)).unwrap();
+            assert_eq!(end, Offset(expected_end), "{case}");
+        }
+    });
 }

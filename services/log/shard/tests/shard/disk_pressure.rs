@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
+use crate::retention_holds::tiered_until;
 use meridian_shard::{
     CleanerConfig, DiskFullPolicy, EarlyDeletion, LaneRetention, RetentionLookup, ShardPublishRequest,
 };
@@ -258,4 +259,38 @@ fn short_scan_interval_does_not_limit_compaction_when_space_is_low() {
     });
     drop(runtime);
     node.shut_down(process);
+}
+
+#[test]
+fn full_disk_evicts_uploaded_events_instead_of_dropping_older_ones() {
+    for policy in [DiskFullPolicy::Reject, DiskFullPolicy::DropOldest(Arc::new(|_| None))] {
+        let (mut node, runtime) = (SimNode::new(23), runtime());
+        let process = runtime.block_on(async {
+            let process = start_with_capacity(&mut node, 32 * FILE);
+            assert!(process.wait_ready().await);
+            let [older, tiered] = [STREAM, ARCHIVE_STREAM].map(|stream| lane(stream, partition_in_shard(0)));
+            for batch_index in 0..40 {
+                publish_and_wait(&process, older, batch_index).await;
+            }
+            let batch_count = fill_disk(&process, tiered).await;
+            let retention: RetentionLookup = Arc::new(move |stream| match stream {
+                ARCHIVE_STREAM => Some(tiered_until(tiered, 2 * batch_count as u64, Default::default())),
+                _ => one_year_retention()(stream),
+            });
+            let evicted_events = AtomicU64::new(0);
+            let cleaner = process.host.run_cleaner(FAST_CLEANER_CONFIG, retention, policy, |report| {
+                assert_eq!((report.deleted_events, report.early_deletions), (0, Vec::new()));
+                evicted_events.fetch_add(report.evicted_events, Ordering::Relaxed);
+            });
+            tokio::select! {
+                () = cleaner => panic!("the cleaner has stopped"),
+                () = wait_until("there is room", || !process.host.is_disk_full()) => {}
+            }
+            assert!(evicted_events.into_inner() > 0);
+            assert_eq!(lane_bounds(&process, older).0, Offset::ZERO);
+            process
+        });
+        drop(runtime);
+        node.shut_down(process);
+    }
 }

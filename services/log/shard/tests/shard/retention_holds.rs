@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
-use meridian_shard::{CleanerConfig, DiskFullPolicy, LaneRetention, RetentionLookup};
-use meridian_types::{Cursor, Lane, Offset, Seq};
+use meridian_shard::{CleanerConfig, DiskFullPolicy, LaneEviction, LaneRetention, RetentionLookup};
+use meridian_types::settings::TieringPolicy;
+use meridian_types::{Cursor, Hlc, Lane, Offset, Seq};
 
 const FAST_CLEANER_CONFIG: CleanerConfig = CleanerConfig {
     lane_scan_interval: Duration::from_millis(10),
@@ -87,6 +88,40 @@ fn retention_waits_for_other_regions_and_trimming_does_not() {
         clean_until_lane_start(&process, LaneRetention::default(), Offset(140)).await;
         assert_eq!(meridian_shard::expired_prefixes(&reader, |_| true)[0].before_offset, Offset(140));
         clean_until_lane_start(&process, zero_retention, Offset(200)).await;
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+/// Returns unlimited retention for a lane whose events before `end` are uploaded.
+pub fn tiered_until(lane: Lane, end: u64, policy: TieringPolicy) -> LaneRetention {
+    let uploaded = Vec::from_iter(Some(Offset::ZERO..Offset(end)));
+    let eviction = LaneEviction { policy, uploaded, last_hlc: Hlc(u64::MAX), max_seq: Seq(u64::MAX) };
+    LaneRetention { evictions: [(lane, eviction)].into(), ..LaneRetention::default() }
+}
+
+#[test]
+fn eviction_waits_for_uploads_and_other_regions_and_is_no_expiry() {
+    let (mut node, runtime) = (SimNode::new(6), runtime());
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let lane = Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN };
+        let shard = process.host.local_shard(STREAM, lane.partition).expect("the local shard should be open");
+        for sequence in 0..20 {
+            shard.publish(build_publish(lane.partition, sequence, 1, 100)).await.expect("an ack");
+        }
+        let reader = process.host.reader();
+        reader.retention_holds().set_policy(Arc::new(|_| Some(Seq(11))), 1 << 20);
+        let by_age =
+            |secs| TieringPolicy { max_local_age: Some(Duration::from_secs(secs)), ..Default::default() };
+        let by_size = TieringPolicy { max_local_bytes_per_lane: Some(0), ..Default::default() };
+        for (uploaded, policy, start) in [(20, by_age(3600), 0), (4, by_age(0), 4), (20, by_size, 10)] {
+            clean_until_lane_start(&process, tiered_until(lane, uploaded, policy), Offset(start)).await;
+        }
+        assert!(reader.retention_holds().held_bytes() > 1_000);
+        assert_eq!(meridian_shard::expired_prefixes(&reader, |_| true), []);
         process
     });
     drop(runtime);

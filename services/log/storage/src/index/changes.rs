@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use meridian_types::{Lane, ShardId};
+use meridian_types::{Lane, ShardId, StreamId};
 use parking_lot::Mutex;
 
 /// Tracks which lanes of each watched shard have recently changed. Also records each lane's last byte range that this
@@ -15,6 +15,15 @@ use parking_lot::Mutex;
 pub struct LaneChanges {
     changed_lanes: Mutex<BTreeMap<ShardId, BTreeSet<Lane>>>,
     unreceived_byte_ranges: Mutex<BTreeMap<Lane, Range<u64>>>,
+    losses: Mutex<Losses>,
+}
+
+/// Counts the checkpoints and deletions that this node has accepted from other nodes.
+#[derive(Debug, Default)]
+struct Losses {
+    count: u64,
+    /// The value of `count` after each stream's last loss.
+    count_by_stream: BTreeMap<StreamId, u64>,
 }
 
 impl LaneChanges {
@@ -32,6 +41,23 @@ impl LaneChanges {
     /// the events. Only ranges since the index was opened are known. Positions count from the lane's first byte.
     pub fn last_unreceived_byte_range(&self, lane: Lane) -> Option<Range<u64>> {
         self.unreceived_byte_ranges.lock().get(&lane).cloned()
+    }
+
+    /// Returns a number that increases before another node's checkpoint or deletion removes any offsets from this node.
+    /// Generation 1 stands for the losses from before the index was opened.
+    pub fn last_loss_generation(&self) -> u64 {
+        self.losses.lock().count + 1
+    }
+
+    /// Returns the [generation](Self::last_loss_generation) of the stream's last loss.
+    pub fn loss_generation(&self, stream: StreamId) -> u64 {
+        self.losses.lock().count_by_stream.get(&stream).map_or(1, |count| count + 1)
+    }
+
+    pub(super) fn record_loss(&self, stream: StreamId) {
+        let losses = &mut *self.losses.lock();
+        losses.count += 1;
+        losses.count_by_stream.insert(stream, losses.count);
     }
 
     /// Marks lanes as changed. Call this after updating the lanes in the index, because the watcher then reads the

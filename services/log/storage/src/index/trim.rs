@@ -124,6 +124,7 @@ impl Index {
         let mut adopted = Vec::new();
         for deletion in deletions {
             if self.lane_state(deletion.lane)?.is_none_or(|state| state.is_empty()) {
+                self.lane_changes().record_loss(deletion.lane.stream);
                 adopted.push(*deletion);
             }
         }
@@ -365,6 +366,9 @@ impl Index {
         // events instead.
         for (stream, partition, dropped) in run.lanes() {
             let lane = Lane { stream, partition, origin: shard.origin };
+            if dropped.deleted_end.max(dropped.start_offset) > Offset::ZERO {
+                self.lane_changes().record_loss(stream);
+            }
             while self.trim(lane, dropped.start_offset, run.end().hlc.time())?.has_more_to_trim {}
         }
         let mut cache = self.row_cache_stripes[lock_stripe_index(shard)].lock();

@@ -1,5 +1,7 @@
 //! Chooses the batches that a mirror repair publishes again, and counts them.
 
+use std::collections::BTreeMap;
+
 use meridian_batch::{BatchError, BatchView, dense_runs};
 use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
 use meridian_types::home::ORDER_PARTITION;
@@ -59,6 +61,14 @@ pub(super) fn select_batches(
     new_row: impl Fn(StreamId) -> Option<v1::RepairedLane>,
 ) -> Vec<Frame> {
     let is_mirror = repair.phase() == Phase::Mirrors;
+    let common_seq = repair.copies.iter().map(|copy| copy.common_seq).min().unwrap_or_default();
+    let copied_offsets: BTreeMap<Lane, u64> = repair
+        .lanes
+        .iter()
+        .filter_map(|row| Some((Lane::try_from(&row.lane?).ok()?, row.copied_offset?)))
+        .collect();
+    // Whether the events before `end` were read from tiered storage, or found to precede the divergence.
+    let is_copied = |lane: Lane, end: Offset| end.0 <= copied_offsets.get(&lane).copied().unwrap_or_default();
     let (lanes, reordered_streams) = (&mut repair.lanes, &mut repair.reordered_streams);
     let reordered_offsets = &mut repair.reordered_offsets;
     // `events` is `None` if they are deleted.
@@ -99,11 +109,13 @@ pub(super) fn select_batches(
         if let Ok(run) = DroppedFrameRun::from_checkpoint(&frame) {
             for (stream, partition, summary) in run.lanes() {
                 // Like aborted events, compacted ones are no loss.
-                let events = (summary.deleted_end == Offset::ZERO).then_some((0, BatchOutcome::Aborted));
-                record(Lane { stream, partition, origin: header.origin }, summary.end_offset, events);
+                let lane = Lane { stream, partition, origin: header.origin };
+                let events = is_copied(lane, summary.deleted_end).then_some((0, BatchOutcome::Aborted));
+                record(lane, summary.end_offset, events);
             }
         }
         if header.kind == FrameKind::Events
+            && (header.seq.0 <= common_seq || !is_copied(header.lane(), header.next_offset()))
             && record(header.lane(), header.next_offset(), Some((header.event_count, outcome))).is_some()
         {
             selected.push(frame);

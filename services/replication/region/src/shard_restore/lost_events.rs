@@ -15,15 +15,20 @@ pub type KnownEndsLookup =
 
 type KnownEnds = BTreeMap<Lane, Offset>;
 
-/// Adds a marker for each lane that ends before its known end. Blocks on the index.
+/// Adds a marker for each lane that ends before its known end or its tiered events. Blocks on the index.
 pub(super) fn add_lost_events_markers(
     catalog: &Catalog,
     reader: &LogReader,
     known_ends: KnownEnds,
     markers: &mut Vec<LaneMarker>,
 ) -> Result<(), ReadError> {
-    for (lane, known_end) in known_ends {
+    for (lane, mut known_end) in known_ends {
         let end = reader.lane_state(lane)?.map_or(Offset::ZERO, |state| state.end_offset);
+        // The marker must follow the events that have survived in a bucket, or it would replace the last one.
+        let tiers = catalog.tiers().of_stream(lane.stream).filter_map(|tier| tier.lanes.get(&lane));
+        if let Some(tier_end) = tiers.map(|tier| tier.end).max().filter(|tier_end| end < *tier_end) {
+            known_end = known_end.max(tier_end.plus(1));
+        }
         if let Some(stream) = catalog.stream(lane.stream).filter(|_| end < known_end) {
             let home_revision =
                 catalog.homes().get(lane.stream).map(|home| home.revision).filter(|revision| *revision > 0);

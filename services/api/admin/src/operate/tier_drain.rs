@@ -1,0 +1,109 @@
+//! Finds the events that only the bucket of a leaving region holds.
+//!
+//! A mirror that has skipped evicted events still reaches the end of the log, so the ends of the logs do not show them.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use meridian_metadata::catalog::{Catalog, ShardSetMembership};
+use meridian_region::Gap;
+use meridian_region::tier_coverage::{
+    intersect_ranges, subtract_ranges, tiered_or_expired_ranges, tiered_ranges,
+};
+use meridian_types::{Lane, NodeId, Offset, RegionId, ShardId, TenantId, counted};
+use meridian_wire::v1;
+
+/// The gaps that each region has reported in tiered lanes.
+pub(super) struct TierGaps(BTreeMap<RegionId, BTreeMap<Lane, Vec<Range<Offset>>>>);
+
+impl TierGaps {
+    pub fn from_reports(catalog: &Catalog, reports: &BTreeMap<NodeId, v1::ReadLogEndsResponse>) -> Self {
+        let mut gaps: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+        for (node, report) in reports {
+            let Some(node) = catalog.node(*node) else { continue };
+            let lanes = gaps.entry(node.region).or_default();
+            for gap in report.tier_gaps.iter().filter_map(Gap::from_wire) {
+                lanes.entry(gap.lane).or_default().push(gap.offsets());
+            }
+        }
+        Self(gaps)
+    }
+
+    /// Returns the offsets that a region has skipped or lost, and that its bucket does not fill.
+    pub fn missing_in(&self, catalog: &Catalog, lane: Lane, region: RegionId) -> Vec<Range<Offset>> {
+        let in_bucket = catalog.tiers().lane(lane, region).map(|tier| &tier.gaps);
+        let gaps = self
+            .0
+            .get(&region)
+            .and_then(|lanes| lanes.get(&lane))
+            .into_iter()
+            .chain(in_bucket)
+            .flatten()
+            .cloned();
+        subtract_ranges(gaps, &tiered_or_expired_ranges(catalog, lane, region))
+    }
+
+    /// Checks that the remaining regions have the tiered events of `region` in the shards that `is_included` selects.
+    ///
+    /// # Errors
+    /// The unmet condition, as a phrase that follows "waiting for".
+    pub fn check_drained(
+        &self,
+        catalog: &Catalog,
+        region: RegionId,
+        is_included: impl Fn(ShardId) -> bool,
+    ) -> Result<(), String> {
+        for tier in catalog.tiers().in_region(region) {
+            let Some(stream) = catalog.stream(tier.stream) else { continue };
+            let mut events = 0;
+            for &lane in tier.lanes.keys() {
+                let Some(shard) = catalog.shard_of(lane).filter(|shard| is_included(*shard)) else {
+                    continue;
+                };
+                let mut holders: Vec<RegionId> = catalog
+                    .active_regions()
+                    .filter(|row| row.id != region && self.0.contains_key(&row.id))
+                    .filter(|row| {
+                        catalog.shard_set_membership(row.id, shard.no) == Some(ShardSetMembership::Active)
+                    })
+                    .map(|row| row.id)
+                    .collect();
+                // A region records no gap for the history that it does not want.
+                let keeps_all = |other: &RegionId| !retains_less_history(catalog, *other, region, lane);
+                if holders.iter().any(keeps_all) {
+                    holders.retain(keeps_all);
+                }
+                let trimmed = Offset::ZERO..catalog.trimmed_before_offset(lane);
+                let mut sole = subtract_ranges(tiered_ranges(catalog, lane, region), &[trimmed]);
+                for holder in holders {
+                    sole = intersect_ranges(sole, &self.missing_in(catalog, lane, holder));
+                }
+                events += sole.iter().map(|range| range.end.count_since(range.start)).sum::<u64>();
+            }
+            if events > 0 {
+                return Err(format!(
+                    "another region to copy {} of stream {} from this region's bucket (see `meridian gap list`); that \
+                     region needs a bucket of its own",
+                    counted(events, "event"),
+                    stream.name
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether region `other` is configured to keep less of the lane's history than `region`. If not, their start
+/// offsets differ only until both have deleted the same expired events.
+pub(super) fn retains_less_history(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) -> bool {
+    let rows = (catalog.region(other), catalog.region(region), catalog.stream(lane.stream));
+    let (Some(other), Some(region), Some(stream)) = rows else { return false };
+    let may_skip = other.id != lane.origin.region && stream.tenant != TenantId::SYSTEM;
+    let retention = stream.settings.retention_ms_and_bytes_in(&other.name);
+    let (millis, bytes) = stream.settings.retention_ms_and_bytes_in(&region.name);
+    let is_lower =
+        |limit: Option<u64>, than: Option<u64>| limit.unwrap_or(u64::MAX) < than.unwrap_or(u64::MAX);
+    (may_skip && other.history_start().is_some_and(|start| start > stream.created_at))
+        || is_lower(retention.0, millis)
+        || is_lower(retention.1, bytes)
+}

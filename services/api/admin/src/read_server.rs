@@ -5,7 +5,7 @@
 //! extents, but only of streams that their region may store.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
 use meridian_reads::seals::handle_seal_lanes;
 use meridian_reads::shard_copies::local_shard_copies;
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
+use meridian_reads::tier::bucket_wait::unless_waiting_for_bucket;
+use meridian_reads::tier::errors::loading_error;
 use meridian_reads::visibility::domain_term;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
@@ -123,6 +125,11 @@ impl ReadServer {
             .or_insert_with(|| ByteBudget::new(MAX_IN_FLIGHT_BYTES_PER_PEER))
             .clone()
     }
+}
+
+/// Ends a call that would wait for the bucket. The other node repeats it.
+async fn unless_loading<T>(read: impl Future<Output = Result<T, ApiError>> + Unpin) -> Result<T, ApiError> {
+    unless_waiting_for_bucket(read).await.unwrap_or_else(|_| Err(loading_error()))
 }
 
 fn peer_refused_error(message: impl Into<String>) -> ApiError {
@@ -294,7 +301,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let limit_bytes = usize::try_from(max_bytes.min(budget.capacity_bytes())).unwrap_or(usize::MAX);
         let start_offset = Offset(request.from);
         let read_batches = || admin.reads().read_local(lane, start_offset, limit_bytes);
-        let (batches, end, permit) = read_with_permit(&budget, limit_bytes, read_batches).await?;
+        let (batches, end, permit) =
+            unless_loading(pin!(read_with_permit(&budget, limit_bytes, read_batches))).await?;
         // Check after the read, which may have waited for memory while the node's region left the stream.
         check_may_read_stream(&admin, node, lane.stream)?;
         let term = domain_term(&admin.catalog().state(), lane.stream);
@@ -320,8 +328,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (served_shards, not_here) =
             split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
         let seek_time = request.time_ms.map(Timestamp);
-        let extents =
-            admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time).await?;
+        let lookup = admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time);
+        let extents = unless_loading(pin!(lookup)).await?;
         let barrier_partitions = admin.reads().barrier_counts().get(StreamId(request.stream_id));
         Ok(Response::new(v1::ReadExtentsResponse {
             lanes: extents_to_wire(extents),
@@ -520,7 +528,7 @@ impl v1::read_service_server::ReadService for ReadServer {
             check_may_read_stream(&admin, node, lane.stream)?;
             check_may_mirror(&admin, node, admin.reads().shard_of(lane).as_slice())?;
         }
-        Ok(Response::new(query_local_lane_index(admin.reads(), lane, &request).await?))
+        Ok(Response::new(unless_loading(pin!(query_local_lane_index(admin.reads(), lane, &request))).await?))
     }
 
     async fn ask_group(

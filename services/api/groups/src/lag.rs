@@ -366,8 +366,7 @@ mod tests {
             retained_bytes: 1000,
             offset_at_time: Offset(end),
             last_stable_offset: Offset(end),
-            visibility: None,
-            fenced_revision: 0,
+            ..StoredLaneExtent::empty(lane)
         }
     }
 

@@ -74,7 +74,7 @@ pub(crate) async fn release_horizon(reads: &ReadRouter, held: Option<HeldHorizon
     Ok(())
 }
 
-/// Waits until this node has compacted `ranges` up to their stream's horizon, which it returns.
+/// Waits until this node and its bucket have compacted `ranges` up to their stream's horizon, which it returns.
 pub(crate) async fn wait_until_compacted(
     reads: &ReadRouter,
     ranges: &[LaneRange],
@@ -95,7 +95,13 @@ pub(crate) async fn wait_until_compacted(
             let Some(state) = state.filter(|state| state.end_offset >= before) else {
                 return Err(not_comparable_error(&format!("the region is still copying lane {lane}")));
             };
-            if state.start_offset >= before || progress.has_reached(generation, before) {
+            let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
+            let is_tier_compacted = catalog.tiers().get(stream, region).is_none_or(|row| {
+                row.compacted_generation >= generation
+                    || row.lanes.get(&lane).is_none_or(|tiered| tiered.start >= tiered.end.min(before))
+            });
+            if is_tier_compacted && (state.start_offset >= before || progress.has_reached(generation, before))
+            {
                 break;
             }
             if Instant::now() >= deadline {

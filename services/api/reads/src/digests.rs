@@ -5,16 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{DigestPriority, LaneDigest, LaneRange, MAX_LANES_PER_DIGEST_PASS, ReadError};
-use meridian_types::{Lane, NodeId, Offset, ShardId};
+use futures::FutureExt as _;
+use meridian_shard::{DigestPriority, LaneDigest, LaneRange, MAX_LANES_PER_DIGEST_PASS};
+use meridian_types::{Cursor, Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::range_digest::Outcome;
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::blocking::to_api_error;
 use crate::compacted_digests::{hold_horizon, release_horizon, wait_until_compacted};
 use crate::digest_progress::DigestProgress;
 use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses};
-use crate::local_replicas::to_api_error;
 use crate::reads::ReadRouter;
+use crate::tier::digests::{digest_tiered_ranges, is_tiered_anywhere};
 
 /// Bytes of memory reserved for each digest call, in addition to `DIGEST_MEMORY_BYTES_PER_LANE` for each lane in the call.
 const DIGEST_MEMORY_BYTES_PER_CALL: u64 = 1 << 20;
@@ -67,33 +69,67 @@ impl ReadRouter {
     /// gets no progress reports while it waits.
     pub async fn local_digest(&self, range: LaneRange) -> Result<v1::DigestLaneResponse, ApiError> {
         let held = hold_horizon(self, &[range]).await?;
-        let horizon = wait_until_compacted(self, &[range]).await?;
-        let digests = self
-            .shard_host()
-            .reader()
-            .compute_digests(vec![range], horizon, DigestPriority::Urgent, |_| {})
-            .await;
+        let digests =
+            self.compute_local_digests(vec![range], DigestPriority::Urgent, &Arc::default()).boxed().await;
         release_horizon(self, held).await?;
-        let digest = digests.and_then(|mut digests| digests.pop()).ok_or_else(|| self.not_ready_error())?;
-        digest
-            .map(|digest| digest_to_wire(digest, range.hashes_batches_only))
-            .map_err(|error| to_api_error(&error))
+        let digest = digests?.pop().ok_or_else(|| self.not_ready_error())??;
+        Ok(digest_to_wire(digest, range.hashes_batches_only))
     }
 
-    /// Computes the digests of ranges on this node's disk, in the given order.
+    /// Computes the digests of ranges on this node, in the given order.
     async fn local_digests(
         &self,
         ranges: Vec<LaneRange>,
         progress: &Arc<DigestProgress>,
     ) -> Result<Vec<Outcome>, ApiError> {
+        let digests =
+            self.compute_local_digests(ranges.clone(), DigestPriority::Background, progress).boxed().await?;
+        let to_outcome = |(digest, range): (Result<LaneDigest, ApiError>, LaneRange)| match digest {
+            Ok(digest) => Outcome::Digest(digest_to_wire(digest, range.hashes_batches_only)),
+            Err(error) if error.reason == Reason::Damaged => Outcome::Damaged(error.message),
+            Err(error) => Outcome::Unreachable(error.message),
+        };
+        Ok(digests.into_iter().zip(ranges).map(to_outcome).collect())
+    }
+
+    async fn compute_local_digests(
+        &self,
+        ranges: Vec<LaneRange>,
+        priority: DigestPriority,
+        progress: &Arc<DigestProgress>,
+    ) -> Result<Vec<Result<LaneDigest, ApiError>>, ApiError> {
+        let Some(stream) = ranges.first().map(|range| range.lane.stream) else { return Ok(Vec::new()) };
         let horizon = progress.report_progress_during(wait_until_compacted(self, &ranges)).await?;
+        if !progress.report_progress_during(is_tiered_anywhere(self, stream)).await {
+            return self.digest_volume(ranges, horizon, priority, progress).await;
+        }
+        let digest_both = async {
+            let mut digests = digest_tiered_ranges(self, ranges.clone(), horizon.as_ref(), progress).await?;
+            // The volume's copy must be intact too, although its digests are not comparable.
+            let checks = self.digest_volume(ranges, None, priority, &Arc::default()).await?;
+            for (digest, check) in digests.iter_mut().zip(checks) {
+                digest.first_damage = digest.first_damage.take().or(check?.first_damage);
+            }
+            Ok(digests.into_iter().map(Ok).collect())
+        };
+        progress.report_progress_during(digest_both.boxed()).await
+    }
+
+    async fn digest_volume(
+        &self,
+        ranges: Vec<LaneRange>,
+        horizon: Option<Cursor>,
+        priority: DigestPriority,
+        progress: &Arc<DigestProgress>,
+    ) -> Result<Vec<Result<LaneDigest, ApiError>>, ApiError> {
         let lanes = ranges.len().min(MAX_LANES_PER_DIGEST_PASS) as u64;
-        let permit = progress
-            .report_progress_during(
-                self.digest_memory_budget()
-                    .acquire(DIGEST_MEMORY_BYTES_PER_CALL + lanes * DIGEST_MEMORY_BYTES_PER_LANE),
-            )
-            .await;
+        let bytes = DIGEST_MEMORY_BYTES_PER_CALL + lanes * DIGEST_MEMORY_BYTES_PER_LANE;
+        let permit = match priority {
+            DigestPriority::Urgent => None,
+            DigestPriority::Background => {
+                progress.report_progress_during(self.digest_memory_budget().acquire(bytes)).await
+            }
+        };
         let (part, shared_progress) = (progress.add_part(), progress.clone());
         let on_progress = move |digested| {
             // Move the permit into this callback, so that it is held until the read ends, even if the read outlives
@@ -101,19 +137,10 @@ impl ReadRouter {
             let _permit = &permit;
             shared_progress.set_progress(part, digested);
         };
-        let batches_only_flags: Vec<bool> = ranges.iter().map(|range| range.hashes_batches_only).collect();
-        let digests = self
-            .shard_host()
-            .reader()
-            .compute_digests(ranges, horizon, DigestPriority::Background, on_progress)
-            .await;
-        let to_outcome = |(digest, batches_only): (Result<LaneDigest, ReadError>, bool)| match digest {
-            Ok(digest) => Outcome::Digest(digest_to_wire(digest, batches_only)),
-            Err(error) if error.is_transient() => Outcome::Unreachable(to_api_error(&error).message),
-            Err(error) => Outcome::Damaged(error.to_string()),
-        };
+        let digests =
+            self.shard_host().reader().compute_digests(ranges, horizon, priority, on_progress).await;
         let digests = digests.ok_or_else(|| self.not_ready_error())?;
-        Ok(digests.into_iter().zip(batches_only_flags).map(to_outcome).collect())
+        Ok(digests.into_iter().map(|digest| digest.map_err(|error| to_api_error(&error))).collect())
     }
 
     /// Computes digests for another node. Ranges that this node does not serve are marked as unreachable.

@@ -1,11 +1,15 @@
 //! Looks up the extents of a stream's lanes: the offset ranges that the region stores, on any of its nodes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use meridian_types::{Lane, Offset, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::bucket::errors::is_tier_error;
 use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses, parse_unserved_shards};
+use crate::lane_read::is_complete;
 use crate::open_transactions::awaits_domain;
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
@@ -18,6 +22,9 @@ pub struct StoredLaneExtent {
     pub start_offset: Offset,
     pub end_offset: Offset,
     pub retained_bytes: u64,
+    /// Like `start_offset` and `retained_bytes`, without the events that only the bucket has.
+    pub local_start: Offset,
+    pub local_bytes: u64,
     /// The first offset at or after the requested time, or `end_offset` if there is none.
     pub offset_at_time: Offset,
     /// Offset at which readers wait for an open transaction, or the lane's end if there is none.
@@ -36,6 +43,8 @@ impl StoredLaneExtent {
             start_offset: Offset::ZERO,
             end_offset: Offset::ZERO,
             retained_bytes: 0,
+            local_start: Offset::ZERO,
+            local_bytes: 0,
             offset_at_time: Offset::ZERO,
             last_stable_offset: Offset::ZERO,
             visibility: None,
@@ -53,6 +62,7 @@ impl StoredLaneExtent {
         Self {
             start_offset: self.start_offset.min(end_offset),
             end_offset,
+            local_start: self.local_start.min(end_offset),
             offset_at_time: self.offset_at_time.min(end_offset),
             last_stable_offset: self.last_stable_offset.min(end_offset),
             ..self
@@ -174,6 +184,26 @@ impl ReadRouter {
         time: Option<Timestamp>,
         timeout: Duration,
     ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
+        let shards = Vec::from_iter(shards);
+        let gathered = self.gather_extents_in_region(stream, shards.clone(), time, timeout).await;
+        let Some(time) = time.filter(|_| gathered.as_ref().is_err_and(is_tier_error)) else {
+            return gathered;
+        };
+        let untimed = self.gather_extents_in_region(stream, shards, None, timeout).await?;
+        let mut extents = untimed.responses.concat();
+        if look_up_time_in_other_copies(self, stream, &mut extents, time).boxed().await {
+            return Ok(ShardQueryResponses { responses: vec![extents], ..untimed });
+        }
+        gathered
+    }
+
+    async fn gather_extents_in_region(
+        &self,
+        stream: StreamId,
+        shards: Vec<ShardId>,
+        time: Option<Timestamp>,
+        timeout: Duration,
+    ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
         let query_local = |shards| self.local_lane_extents(stream, shards, time);
         let query_remote = |node, shards: Vec<ShardId>| async move {
             let response = self.peers().lane_extents(node, stream, &shards, time.map(|time| time.0)).await?;
@@ -184,6 +214,43 @@ impl ReadRouter {
         };
         self.gather_from_shards(shards, timeout, query_local, query_remote).await
     }
+}
+
+/// Sets each extent's offset for `time` to that of a region that has the events before it. Returns whether all extents
+/// have one.
+async fn look_up_time_in_other_copies(
+    reads: &ReadRouter,
+    stream: StreamId,
+    extents: &mut [StoredLaneExtent],
+    time: Timestamp,
+) -> bool {
+    let shards: BTreeSet<ShardId> = extents.iter().filter_map(|extent| reads.shard_of(extent.lane)).collect();
+    let (shards, region) = (Vec::from_iter(shards), reads.shard_host().local_origin().region);
+    let mut nodes = reads.nodes_in(|other| other != region);
+    nodes.retain(|node| !reads.unreachable_nodes().contains(*node));
+    let mut pending: Vec<&mut StoredLaneExtent> = extents.iter_mut().collect();
+    while !pending.is_empty() {
+        let Some(node) = nodes.pop() else { return false };
+        let Ok(response) = Box::pin(reads.peers().lane_extents(node, stream, &shards, Some(time.0))).await
+        else {
+            continue;
+        };
+        for remote in extents_from_wire(&response).unwrap_or_default() {
+            let (lane, offset) = (remote.lane, remote.offset_at_time);
+            let Some(index) = pending.iter().position(|extent| extent.lane == lane) else { continue };
+            let StoredLaneExtent { start_offset, end_offset, .. } = *pending[index];
+            if offset > start_offset {
+                // The offset is too late if it is the end of a gap in that region.
+                let previous = Offset(offset.0 - 1);
+                let read = Box::pin(reads.peers().read_lane(node, lane, previous, 1)).await;
+                if !read.is_ok_and(|(batches, _)| is_complete(&batches, previous)) {
+                    continue;
+                }
+            }
+            pending.swap_remove(index).offset_at_time = offset.clamp(start_offset, end_offset);
+        }
+    }
+    true
 }
 
 pub fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Vec<StoredLaneExtent>, ApiError> {
@@ -203,6 +270,8 @@ pub(crate) fn extent_from_wire(extent: &v1::ReadExtent) -> Result<StoredLaneExte
         start_offset: Offset(extent.start),
         end_offset,
         retained_bytes: extent.bytes,
+        local_start: Offset(extent.local_start.unwrap_or(extent.start)),
+        local_bytes: extent.local_bytes.unwrap_or(extent.bytes),
         fenced_revision: extent.fenced_revision,
         offset_at_time: extent.at.map_or(end_offset, Offset),
         last_stable_offset: extent.stable.map_or(end_offset, Offset),
@@ -220,6 +289,8 @@ pub fn extents_to_wire(extents: Vec<StoredLaneExtent>) -> Vec<v1::ReadExtent> {
         start: extent.start_offset.0,
         end: extent.end_offset.0,
         bytes: extent.retained_bytes,
+        local_start: (extent.local_start != extent.start_offset).then_some(extent.local_start.0),
+        local_bytes: (extent.local_bytes != extent.retained_bytes).then_some(extent.local_bytes),
         fenced_revision: extent.fenced_revision,
         at: Some(extent.offset_at_time.0),
         stable: (extent.last_stable_offset < extent.end_offset).then_some(extent.last_stable_offset.0),

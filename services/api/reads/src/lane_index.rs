@@ -19,6 +19,8 @@ use tokio::time::Instant;
 use crate::local_replicas::run_blocking;
 use crate::open_transactions::list_open_transactions;
 use crate::reads::ReadRouter;
+use crate::tier::extents::extend_time_lookup;
+use crate::tier::read::has_bucket;
 
 /// Maximum number of producers listed for a lane, excluding those with an open transaction.
 const MAX_LISTED_PRODUCERS: usize = 1000;
@@ -51,9 +53,10 @@ pub async fn query_local_lane_index(
         };
         return run_blocking(move || read_producer(&reader, lane, ProducerId(id), &filter)).await;
     }
-    run_blocking(move || {
-        let Some(state) = reader.lane_state(lane)? else { return Ok(v1::ReadLaneIndexResponse::default()) };
-        let offset = reader.offset_at_time(lane, time.map_or(state.max_timestamp, Timestamp))?;
+    let (mut response, time) = run_blocking(move || {
+        let Some(state) = reader.lane_state(lane)? else { return Ok(Default::default()) };
+        let time = time.map_or(state.max_timestamp, Timestamp);
+        let offset = reader.offset_at_time(lane, time)?;
         let mut producers = Vec::new();
         if with_producers {
             let open_transactions =
@@ -76,9 +79,15 @@ pub async fn query_local_lane_index(
         }
         let end_without_transactions = (!reader.lane_has_transactions(lane)?).then_some(state.end_offset.0);
         let at = offset.map(|offset| offset.0);
-        Ok(v1::ReadLaneIndexResponse { at, producers, end_without_transactions, ..Default::default() })
+        let response =
+            v1::ReadLaneIndexResponse { at, producers, end_without_transactions, ..Default::default() };
+        Ok((response, time))
     })
-    .await
+    .await?;
+    if let Some(offset) = response.at.filter(|_| !with_producers && has_bucket(reads)) {
+        response.at = Some(Box::pin(extend_time_lookup(reads, lane, time, Offset(offset))).await?.0);
+    }
+    Ok(response)
 }
 
 fn read_producer(

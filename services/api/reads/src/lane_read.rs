@@ -1,6 +1,7 @@
 //! Defines the result of reading a lane, and reserves memory for the batches in that result.
 
 use std::ops::Range;
+use std::pin::pin;
 
 use bytes::Bytes;
 use meridian_batch::{
@@ -13,6 +14,8 @@ use meridian_wire::v1::read_lane_response::Fate as WireStatus;
 use meridian_wire::{ApiError, Reason};
 
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
+
+use crate::bucket::bucket_wait::{unless_waiting_for_bucket, wait_for_bucket};
 
 /// The producer of the marker that stands for a gap in a restored backup. Reads omit the marker, and so also its hole.
 pub const GAP_MARKER_PRODUCER: ProducerId = ProducerId(i64::MAX - 1);
@@ -138,6 +141,14 @@ pub(crate) fn transaction_status_from_wire(wire_status: WireStatus) -> Transacti
     }
 }
 
+/// Whether a read has no gap and no unknown outcome.
+pub(crate) fn is_complete(batches: &[LaneBatch], mut next: Offset) -> bool {
+    batches.iter().all(|batch| {
+        batch.previous_end() <= std::mem::replace(&mut next, batch.next_offset())
+            && batch.transaction_status != TransactionStatus::Unknown
+    })
+}
+
 /// The error for a stored batch that cannot be decoded.
 pub fn damaged_batch_error(lane: Lane, offset: Offset, error: &BatchError) -> ApiError {
     let message = format!("the batch at offset {offset} of lane {lane} is damaged: {error}");
@@ -149,7 +160,7 @@ pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 
 /// Acquires a memory permit for `limit_bytes`, and then calls `read_batches`. If the result is larger than the permit,
 /// drops both and reads again with a large enough permit, because holding one permit while waiting for more could
-/// deadlock.
+/// deadlock. No permit is held while the read waits for a bucket.
 pub async fn read_with_permit<E, F>(
     budget: &ByteBudget,
     limit_bytes: usize,
@@ -161,7 +172,15 @@ where
     let mut needed_bytes = limit_bytes as u64;
     loop {
         let mut permit = budget.acquire(needed_bytes.min(budget.capacity_bytes())).await.unwrap_or_default();
-        let (batches, end) = read_batches().await?;
+        let read = unless_waiting_for_bucket(pin!(read_batches())).await;
+        let (batches, end) = match read {
+            Ok(read) => read?,
+            Err(wait) => {
+                drop(permit);
+                wait_for_bucket(wait).await;
+                continue;
+            }
+        };
         let read_bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
         if read_bytes <= permit.bytes() || needed_bytes >= budget.capacity_bytes() {
             // Release the unused part of the permit.
@@ -177,6 +196,19 @@ mod tests {
     use meridian_types::ProducerEpoch;
 
     use super::*;
+
+    #[tokio::test]
+    async fn read_holds_no_permit_while_it_waits_for_a_bucket() {
+        let budget = ByteBudget::new(100);
+        let read = || async {
+            wait_for_bucket(Box::pin(std::future::pending())).await;
+            Err(())
+        };
+        let mut waiting = pin!(read_with_permit(&budget, 100, read));
+        assert!(futures::poll!(waiting.as_mut()).is_pending());
+        assert_eq!(budget.used_bytes(), 0);
+        assert!(unless_waiting_for_bucket(pin!(read_with_permit(&budget, 100, read))).await.is_err());
+    }
 
     #[test]
     fn native_readers_see_committed_batches_up_to_open_transaction() {

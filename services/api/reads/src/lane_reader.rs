@@ -7,12 +7,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use meridian_storage::index::TransactionStatus;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_types::{Lane, Offset, StreamId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::bucket::errors::is_tier_error;
 use crate::gap_search::{GapFallback, GapSearch, LocalGap, ReadMode, split_at_gap};
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;
@@ -20,6 +22,7 @@ use crate::read_source::ReadSource;
 use crate::reads::ReadRouter;
 use crate::remote_ranges::RemoteOffsetRanges;
 use crate::routed_read::read_lane_in_region;
+use crate::tier_fallback::read_from_other_copy;
 
 /// How long the offset ranges of other regions are cached, so that a read of many lanes queries those regions only
 /// once.
@@ -90,13 +93,19 @@ impl LaneReader<'_> {
 
     /// Reads in this region, and also returns the gap at `start_offset`, if there is one.
     async fn read_local(&self) -> Result<Option<(LaneRead, Option<LocalGap>)>, PeerError> {
-        let Some((mut batches, end, memory)) = self.read_within_budget(self.source).await? else {
-            return Ok(None);
+        let read = match (self.read_within_budget(self.source).await, self.remote_ranges_cache) {
+            (Err(PeerError::Rejected(error)), Some(cache)) if is_tier_error(&error) => {
+                self.read_other_copy(cache).boxed().await.map_err(|()| PeerError::Rejected(error))?
+            }
+            (read, _) => read?,
         };
+        let Some((mut batches, end, memory)) = read else { return Ok(None) };
         let has_unknown_outcome =
             || batches.iter().any(|batch| batch.transaction_status == TransactionStatus::Unknown);
         let has_gaps = || {
             self.read_router.gaps_within_retention(self.lane.stream).iter().any(|gap| gap.lane == self.lane)
+                // Filling a gap does not update the outcomes in the volume.
+                || self.read_router.catalog().state().tiers().lane(self.lane, self.read_router.shard_host().local_origin().region).is_some_and(|tiered| tiered.filled_bytes > 0)
         };
         // Kafka readers ask other regions for a transaction's outcome only if its commit or abort marker may be in a
         // gap.
@@ -105,6 +114,16 @@ impl LaneReader<'_> {
         let mode = if skips_outcome_search { ReadMode::Uncommitted } else { self.read_mode };
         let gap = split_at_gap(&mut batches, self.start_offset, end, mode);
         Ok(Some(((batches, end, memory), gap)))
+    }
+
+    /// Reads from another region what this region's bucket has failed to return.
+    async fn read_other_copy(&self, cache: &RemoteRangesCache) -> Result<Option<LaneRead>, ()> {
+        let Self { read_router, lane, start_offset, max_bytes, .. } = *self;
+        let ranges = &cache.get(read_router, lane.stream).await;
+        self.with_memory(|| async move {
+            read_from_other_copy(read_router, ranges, lane, start_offset, max_bytes).await.ok_or(())
+        })
+        .await
     }
 
     async fn fill_gap(
@@ -118,6 +137,7 @@ impl LaneReader<'_> {
         let lane_ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
         let (mut search, first_untrimmed) =
             (GapSearch::new(start_offset, gap, read_mode), read_router.first_untrimmed_offset(lane));
+        let mut bucket_error = None;
         for remote_range in lane_ranges {
             if !search.should_fetch(remote_range, first_untrimmed) {
                 continue;
@@ -136,11 +156,15 @@ impl LaneReader<'_> {
                     }
                 }
                 Ok(None) => return Ok(None),
+                Err(PeerError::Rejected(error)) if is_tier_error(&error) => bucket_error = Some(error),
                 Err(error) => {
                     tracing::debug!(%lane, node = %remote_range.node, ?error, "failed to read events from another region");
                     search.record_failure(remote_range);
                 }
             }
+        }
+        if let Some(error) = bucket_error {
+            return Err(PeerError::Rejected(error));
         }
         match search.finish() {
             GapFallback::SkipTo(resume_offset) => {
@@ -159,7 +183,7 @@ impl LaneReader<'_> {
     }
 
     async fn read_within_budget(&self, source: ReadSource) -> Result<Option<LaneRead>, PeerError> {
-        let Self { read_router, lane, start_offset, max_bytes, memory_budget, .. } = *self;
+        let Self { read_router, lane, start_offset, max_bytes, .. } = *self;
         let read_batches = || async move {
             match source {
                 ReadSource::Local => {
@@ -175,6 +199,14 @@ impl LaneReader<'_> {
                 }
             }
         };
+        self.with_memory(read_batches).await
+    }
+
+    async fn with_memory<E, F>(&self, read_batches: impl Fn() -> F) -> Result<Option<LaneRead>, E>
+    where
+        F: Future<Output = Result<(Vec<LaneBatch>, Offset), E>>,
+    {
+        let Self { max_bytes, memory_budget, .. } = *self;
         if !self.holds_memory_permit {
             return read_with_permit(memory_budget, max_bytes, read_batches).await.map(Some);
         }

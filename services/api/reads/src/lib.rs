@@ -6,6 +6,8 @@
 
 pub mod acknowledged_ends;
 pub mod backlog;
+mod blocking;
+mod bucket;
 mod compacted_digests;
 pub mod compaction_holds;
 pub mod compaction_progress;
@@ -51,6 +53,8 @@ pub mod skipped_history;
 pub mod sole_copies;
 mod sole_copy_survey;
 pub mod state_rows;
+pub mod tier;
+pub mod tier_fallback;
 pub mod unreachable_nodes;
 pub mod visibility;
 pub mod withheld_events;

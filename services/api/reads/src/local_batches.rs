@@ -3,12 +3,13 @@
 //! A compacted frame becomes dense batches that share its HLC, with holes between them. If the frame ends in a hole, a
 //! filler takes its last offset, so that every read advances and no reader sees a sparse batch.
 
-use meridian_batch::{BatchError, BatchView, DenseRuns};
+use meridian_batch::{BatchError, BatchView, DenseRuns, TransactionMarker};
+use meridian_metadata::catalog::Catalog;
 use meridian_storage::Frame;
 use meridian_storage::index::TransactionStatus;
-use meridian_types::Offset;
+use meridian_types::{Lane, LogEpoch, Offset};
 
-use crate::lane_read::LaneBatch;
+use crate::lane_read::{LaneBatch, is_gap_marker};
 
 /// Returns a frame's payload as it is stored.
 pub(crate) fn stored_batch(frame: Frame) -> LaneBatch {
@@ -20,6 +21,23 @@ pub(crate) fn stored_batch(frame: Frame) -> LaneBatch {
         batch: frame.payload,
         transaction_status: TransactionStatus::Committed,
     }
+}
+
+pub(crate) fn abort_quarantined_batches(catalog: &Catalog, lane: Lane, batches: &mut [LaneBatch]) {
+    for range in catalog.homes().quarantined_ranges(lane) {
+        for batch in batches.iter_mut().filter(|batch| range.contains(&batch.base_offset)) {
+            batch.transaction_status = TransactionStatus::Aborted;
+        }
+    }
+}
+
+/// Returns the batch that takes a reader to the visible `end`, if the `next` stored batch is not visible.
+pub(crate) fn clip_before(next: &LaneBatch, end: Offset) -> LaneBatch {
+    let follows_loss = is_gap_marker(&next.batch) || next.marker() == Some(TransactionMarker::LOST_EVENTS);
+    if follows_loss || next.previous_end() >= end {
+        return LaneBatch::gap_before(end);
+    }
+    LaneBatch::filler(next.previous_end()..end, next.hlc, LogEpoch(0))
 }
 
 /// Expands the stored batches that are paired with `true`, because they are compacted. Returns at least one batch, and
@@ -89,7 +107,6 @@ impl Expansion {
 #[cfg(test)]
 mod tests {
     use meridian_batch::{BatchBuilder, Codec, Event, retain_records, with_offset_and_epoch};
-    use meridian_types::LogEpoch;
 
     use super::*;
 

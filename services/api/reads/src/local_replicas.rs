@@ -1,29 +1,29 @@
 //! Reads this node's local replicas on behalf of clients and other nodes.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use futures::FutureExt as _;
 use meridian_batch::{BatchView, TransactionMarker};
 use meridian_metadata::catalog::CutOutcome;
-use meridian_shard::ReadError;
 use meridian_storage::FrameKind;
 use meridian_storage::index::TransactionStatus;
 use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LogEpoch, Offset, ProducerId, ShardId, StreamId, Timestamp};
-use meridian_wire::{ApiError, Reason};
+use meridian_wire::ApiError;
 
+pub use crate::blocking::run_blocking;
 use crate::extents::StoredLaneExtent;
-use crate::lane_read::{LaneBatch, damaged_batch_error, is_gap_marker};
-use crate::local_batches::{expand_batches, stored_batch};
+use crate::lane_read::{LaneBatch, damaged_batch_error, is_complete, is_gap_marker};
+use crate::local_batches::{abort_quarantined_batches, clip_before, expand_batches, stored_batch};
 use crate::reads::ReadRouter;
+use crate::tier::extents::extend_extents;
+use crate::tier::read::{complete_read, has_bucket};
 use crate::visibility::{ReadLimit, lane_visibility};
 
-const NOT_READY_RETRY_AFTER: Duration = Duration::from_millis(500);
-
 impl ReadRouter {
-    /// Returns the stored extents of a stream's lanes in the local replicas of `shards`. The offsets exclude trimmed batches
-    /// even before the cleaner has deleted them.
+    /// Returns the stored extents of a stream's lanes in the local replicas of `shards` and in the bucket. The offsets
+    /// exclude trimmed batches even before the cleaner has deleted them.
     pub async fn local_lane_extents(
         &self,
         stream: StreamId,
@@ -31,7 +31,7 @@ impl ReadRouter {
         time: Option<Timestamp>,
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let (reads, reader) = (self.clone(), self.shard_host().reader());
-        run_blocking(move || {
+        let extents = run_blocking(move || {
             let (lanes, catalog, mut extents) =
                 (reader.lanes_of(stream)?, reads.catalog().state(), Vec::new());
             // Read the fences after the lanes, so that no end is past an unreported fence.
@@ -72,6 +72,8 @@ impl ReadRouter {
                     start_offset,
                     end_offset: state.end_offset,
                     retained_bytes,
+                    local_start: start_offset,
+                    local_bytes: retained_bytes,
                     offset_at_time,
                     last_stable_offset,
                     visibility: lane_visibility(&reads, &catalog, lane, state.end_offset)?,
@@ -80,12 +82,27 @@ impl ReadRouter {
             }
             Ok(extents)
         })
-        .await
+        .await?;
+        if has_bucket(self) { extend_extents(self, stream, extents, time).boxed().await } else { Ok(extents) }
     }
 
-    /// Reads consecutive visible batches of a lane from the local replica. Also returns the lane's visible end.
-    /// Quarantined batches count as aborted.
+    /// Reads consecutive visible batches of a lane from the local replica, or else from the bucket. Also returns the
+    /// lane's visible end. Quarantined batches count as aborted.
     pub async fn read_local(
+        &self,
+        lane: Lane,
+        from: Offset,
+        limit: usize,
+    ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
+        let (batches, end) = self.read_volume(lane, from, limit).await?;
+        if is_complete(&batches, from) || !has_bucket(self) {
+            return Ok((batches, end));
+        }
+        Ok((complete_read(self, lane, from, limit, (batches, end)).boxed().await?, end))
+    }
+
+    /// Like [`Self::read_local`], but evicted batches are a gap.
+    pub async fn read_volume(
         &self,
         lane: Lane,
         from: Offset,
@@ -165,11 +182,7 @@ impl ReadRouter {
         if catalog.restores().last_shard_restore() > 0 {
             mark_lost_events(&mut batches);
         }
-        for range in catalog.homes().quarantined_ranges(lane) {
-            for batch in batches.iter_mut().filter(|batch| range.contains(&batch.base_offset)) {
-                batch.transaction_status = TransactionStatus::Aborted;
-            }
-        }
+        abort_quarantined_batches(&catalog, lane, &mut batches);
         Ok((batches, end))
     }
 
@@ -227,15 +240,6 @@ impl ReadRouter {
     }
 }
 
-/// Returns the batch that takes a reader to the visible `end`, if the `next` stored batch is not visible.
-fn clip_before(next: &LaneBatch, end: Offset) -> LaneBatch {
-    let follows_loss = is_gap_marker(&next.batch) || next.marker() == Some(TransactionMarker::LOST_EVENTS);
-    if follows_loss || next.previous_end() >= end {
-        return LaneBatch::gap_before(end);
-    }
-    LaneBatch::filler(next.previous_end()..end, next.hlc, LogEpoch(0))
-}
-
 /// Unlike a gap of deleted events, an unknown outcome does not make Kafka consumers reset their offsets.
 fn mark_lost_events(batches: &mut [LaneBatch]) {
     for batch in batches {
@@ -251,36 +255,8 @@ fn transactional_producer_id(batch: &LaneBatch) -> Option<ProducerId> {
     (view.is_transactional() && !view.is_control()).then(|| view.producer_id())
 }
 
-/// Converts a read error to NOT_READY if it is transient, and to DAMAGED otherwise.
-pub(crate) fn to_api_error(error: &ReadError) -> ApiError {
-    if error.is_transient() {
-        let message = format!("this node cannot read its files at the moment ({error}); use another node");
-        return ApiError::new(Reason::NotReady, message).retry_after(NOT_READY_RETRY_AFTER);
-    }
-    ApiError::new(Reason::Damaged, error.to_string())
-}
-
-/// Runs an index or disk read on a blocking thread.
-///
-/// # Errors
-/// DAMAGED if the stored data is bad. NOT_READY if the failure is transient or the node is stopping.
-pub async fn run_blocking<T: Send + 'static>(
-    read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
-) -> Result<T, ApiError> {
-    match tokio::task::spawn_blocking(read).await {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(to_api_error(&error)),
-        Err(_) => Err(ApiError::new(Reason::NotReady, "the node is stopping")),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io;
-
-    use meridian_storage::disk::DirectoryMovedError;
-    use meridian_storage::{FrameLocation, ReadError as VolumeReadError};
-
     use super::*;
 
     #[test]
@@ -293,17 +269,6 @@ mod tests {
             let (visible, _) = crate::lane_read::to_read_committed_view((batches, Offset(9)));
             assert_eq!(visible[0].previous_end(), Offset(gap_end));
         }
-    }
-
-    #[test]
-    fn moved_directory_is_not_reported_as_damage() {
-        let reason = |source| {
-            let location = FrameLocation { file_number: 1, byte_offset: 4096, len: 100 };
-            to_api_error(&ReadError::Volume(VolumeReadError::Io { location, source })).reason
-        };
-        let directory_moved_error = DirectoryMovedError("volume".into());
-        assert_eq!(reason(io::Error::new(io::ErrorKind::NotFound, directory_moved_error)), Reason::NotReady);
-        assert_eq!(reason(io::ErrorKind::NotFound.into()), Reason::Damaged, "a file of it is gone");
     }
 
     #[test]

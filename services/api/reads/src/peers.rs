@@ -19,6 +19,8 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::bucket::bucket_wait::wait_for_bucket;
+use crate::bucket::errors::{is_loading_error, is_tier_error};
 use crate::digest_progress::{DigestPartIndex, DigestProgress};
 use crate::lane_read::{LaneBatch, transaction_status_from_wire};
 use crate::reads::ReadRouter;
@@ -33,6 +35,8 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for an entire call to a node in another region. Such a node sends no heartbeats to this node, so only a
 /// timeout can detect its failure.
 const CROSS_REGION_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a call is repeated while the other node waits for its bucket.
+const LOADING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Client for calls to other nodes.
 #[derive(Clone, Copy)]
@@ -62,9 +66,12 @@ pub enum PeerError {
 impl From<Status> for PeerError {
     fn from(status: Status) -> Self {
         match ApiError::from_status(&status) {
-            // Pass only DAMAGED and INVALID_ARGUMENT errors on to the client. Any other error is internal to the
-            // cluster, so another node may succeed.
-            Some(error) if matches!(error.reason, Reason::Damaged | Reason::InvalidArgument) => {
+            // Pass only DAMAGED, INVALID_ARGUMENT and the bucket's errors on to the client. Any other error is internal
+            // to the cluster, so another node may succeed.
+            Some(error)
+                if matches!(error.reason, Reason::Damaged | Reason::InvalidArgument)
+                    || is_tier_error(&error) =>
+            {
                 Self::Rejected(error)
             }
             _ => Self::Unreachable(status.message().to_owned()),
@@ -115,6 +122,16 @@ impl PeerReadClient<'_> {
 
     /// Reads consecutive batches of a lane from `node`. Also returns the lane's end offset on that node.
     pub async fn read_lane(
+        self,
+        node: NodeId,
+        lane: Lane,
+        from: Offset,
+        max_bytes: u64,
+    ) -> Result<(Vec<LaneBatch>, Offset), PeerError> {
+        repeat_while_loading(|| self.read_lane_once(node, lane, from, max_bytes)).await
+    }
+
+    async fn read_lane_once(
         self,
         node: NodeId,
         lane: Lane,
@@ -211,9 +228,13 @@ impl PeerReadClient<'_> {
             producer_epoch: query.producer_epoch,
             excluded_ranges: query.excluded_ranges.clone(),
         };
-        let mut client = self.client(node)?;
-        let response = with_timeout(async { Ok(client.read_lane_index(request).await?.into_inner()) });
-        self.await_unless_unreachable(node, response).await
+        repeat_while_loading(|| async {
+            let mut client = self.client(node)?;
+            let response =
+                with_timeout(async { Ok(client.read_lane_index(request.clone()).await?.into_inner()) });
+            self.await_unless_unreachable(node, response).await
+        })
+        .await
     }
 
     /// Reads the rows stored in the logs of `shards`.
@@ -287,9 +308,13 @@ impl PeerReadClient<'_> {
             shards: shards.iter().map(|shard| (*shard).into()).collect(),
             time_ms,
         };
-        let mut client = self.client(node)?;
-        let response = with_timeout(async { Ok(client.read_extents(request).await?.into_inner()) });
-        let response: v1::ReadExtentsResponse = self.await_unless_unreachable(node, response).await?;
+        let response: v1::ReadExtentsResponse = repeat_while_loading(|| async {
+            let mut client = self.client(node)?;
+            let response =
+                with_timeout(async { Ok(client.read_extents(request.clone()).await?.into_inner()) });
+            self.await_unless_unreachable(node, response).await
+        })
+        .await?;
         self.0.barrier_counts().record(stream, response.barrier_partitions);
         Ok(response)
     }
@@ -639,6 +664,19 @@ impl PeerReadClient<'_> {
             Ok(())
         })
         .await
+    }
+}
+
+async fn repeat_while_loading<T, F>(call: impl Fn() -> F) -> Result<T, PeerError>
+where
+    F: Future<Output = Result<T, PeerError>>,
+{
+    loop {
+        match call().await {
+            Err(PeerError::Rejected(error)) if is_loading_error(&error) => {}
+            result => return result,
+        }
+        wait_for_bucket(Box::pin(tokio::time::sleep(LOADING_POLL_INTERVAL))).await;
     }
 }
 

@@ -10,6 +10,7 @@ use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_types::{Lane, Offset};
 
+use crate::bucket::access::TierAccess;
 use crate::compaction_holds::CompactionHolds;
 use crate::context::NodeContext;
 use crate::erased_arc::ErasedArc;
@@ -29,6 +30,7 @@ struct Inner {
     log_reader: LogReader,
     node: NodeContext,
     drops_oldest_events_when_full: bool,
+    tier: Option<TierAccess>,
     digest_memory_budget: Arc<ByteBudget>,
     unreachable_nodes: UnreachableNodes,
     origin_ends_cache: OriginEndsCache,
@@ -45,11 +47,12 @@ pub struct ReadRouter(ErasedArc<Inner>);
 impl ReadRouter {
     /// Creates the read service. `drops_oldest_events_when_full` says whether a full disk deletes old events before their
     /// retention ends.
-    pub fn new(node: NodeContext, drops_oldest_events_when_full: bool) -> Self {
+    pub fn new(node: NodeContext, drops_oldest_events_when_full: bool, tier: Option<TierAccess>) -> Self {
         Self(ErasedArc::new(Inner {
             log_reader: node.shard_host().reader(),
             node,
             drops_oldest_events_when_full,
+            tier,
             digest_memory_budget: ByteBudget::new(DIGEST_STATE_MEMORY_LIMIT_BYTES),
             unreachable_nodes: UnreachableNodes::default(),
             origin_ends_cache: OriginEndsCache::default(),
@@ -62,6 +65,11 @@ impl ReadRouter {
 
     pub fn drops_oldest_events_when_full(&self) -> bool {
         self.0.drops_oldest_events_when_full
+    }
+
+    /// Returns `None` if this node has no bucket.
+    pub fn tier(&self) -> Option<&TierAccess> {
+        self.0.tier.as_ref()
     }
 
     pub fn digest_memory_budget(&self) -> &Arc<ByteBudget> {

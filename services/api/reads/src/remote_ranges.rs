@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use meridian_region::Gap;
+use meridian_region::{Gap, GapStatus, unfilled_gaps};
 use meridian_types::{Cursor, Lane, NodeId, Offset, RegionName, ShardId, StreamId, Timestamp};
 
+use crate::bucket::errors::is_tier_error;
 use crate::extents::{StoredLaneExtent, extents_from_wire};
+use crate::peers::PeerError;
 use crate::reads::ReadRouter;
-use meridian_region::GapStatus;
 
 /// The offset range of a lane that a node of another region stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,8 +95,15 @@ impl ReadRouter {
         let requests = remote_nodes.filter_map(|node| {
             let (region, shards) = (state.region(node.region)?.name.clone(), &shards);
             Some(async move {
-                let response =
+                let mut response =
                     self.peers().lane_extents(node.id, stream, shards, since.map(|since| since.0)).await;
+                if matches!(&response, Err(PeerError::Rejected(error)) if is_tier_error(error)) {
+                    // That region's bucket cannot look up the time. An early start skips nothing.
+                    response = self.peers().lane_extents(node.id, stream, shards, None).await;
+                    for extent in response.iter_mut().flat_map(|response| &mut response.lanes) {
+                        extent.at = Some(extent.start);
+                    }
+                }
                 let extents = response
                     .map_err(|_| ())
                     .and_then(|response| extents_from_wire(&response).map_err(|_| ()));
@@ -170,15 +178,12 @@ impl ReadRouter {
         trimmed_before_offset(retention.trim_cursor.as_ref(), lane)
     }
 
-    /// Returns the gaps whose status is not `NoLongerRelevant`, each with its status.
+    /// Returns the unfilled gaps whose status is not `NoLongerRelevant`, each with its status.
     pub fn active_gaps(&self) -> Vec<(Gap, GapStatus)> {
         let (state, local_region, now) =
             (self.catalog().state(), self.shard_host().local_origin().region, self.clock().now());
-        let with_status = |gap: Gap| {
-            let status = GapStatus::evaluate(&gap, &state, local_region, now);
-            (gap, status)
-        };
-        let gaps = self.region().gaps().all_gaps().into_iter().map(with_status);
+        let gaps = self.region().gaps().all_gaps().into_iter();
+        let gaps = gaps.flat_map(|gap| unfilled_gaps(&gap, &state, local_region, now));
         gaps.filter(|(_, status)| *status != GapStatus::NoLongerRelevant).collect()
     }
 

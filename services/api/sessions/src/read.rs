@@ -2,10 +2,12 @@
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::select_all;
 use futures::stream::{FuturesOrdered, FuturesUnordered};
 use meridian_batch::{BatchLimits, BatchView, clear_transactional_flag, decode_batch};
 use meridian_metadata::catalog::StreamRow;
@@ -16,6 +18,8 @@ use meridian_types::limits::BATCH_BYTES;
 use meridian_types::{Lane, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::v1::stalled_transaction::State;
 use meridian_wire::{ApiError, Reason};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
 
 use super::session::ProtocolSession;
 use meridian_gateway::Gateway;
@@ -34,7 +38,9 @@ use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
 use meridian_reads::remote_ranges::MissingOlderEvents;
-use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::tier::bucket_wait::{BucketWait, unless_waiting_for_bucket};
+use meridian_reads::tier::extents::retained_range;
+use meridian_reads::tier_fallback::read_lane_with_fallback;
 use meridian_reads::visibility::{lane_visibility, visible_seq};
 
 /// Maximum size of one read of a lane.
@@ -43,6 +49,8 @@ const MAX_BYTES_PER_LANE_READ: usize = 4 << 20;
 const MAX_CONCURRENT_READS: usize = 4;
 /// Poll interval for lanes of which this node has no replica.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a read that has found no batches waits for the bucket.
+const MAX_BUCKET_WAIT: Duration = Duration::from_millis(250);
 /// Maximum number of lanes whose last read position a session tracks.
 const MAX_TRACKED_LANES_PER_SESSION: usize = 4096;
 /// Maximum number of lanes in which a timestamp is looked up concurrently.
@@ -126,18 +134,48 @@ pub struct LaneExtent {
 /// A lane's start offset, last stable offset (as in Kafka) and end offset, or the error from looking them up.
 type LaneBounds = Result<(Offset, Offset, Offset), ApiError>;
 
+type BucketWaits = Mutex<Vec<(Lane, BucketWait)>>;
+
 impl ProtocolSession {
     /// Implements [`ProtocolSession::read`] for stored lanes.
     pub(crate) async fn read_stored_lanes(
         &self,
         fetches: &[LaneFetch],
     ) -> Vec<Result<FetchedLane, ApiError>> {
+        let deadline = Instant::now() + MAX_BUCKET_WAIT;
+        loop {
+            let bucket_waits = BucketWaits::default();
+            let results = self.read_available_lanes(fetches, &bucket_waits).await;
+            let (loading_lanes, waits): (BTreeSet<Lane>, Vec<BucketWait>) =
+                bucket_waits.into_inner().into_iter().unzip();
+            let is_empty = |result: &Result<FetchedLane, ApiError>| {
+                result.as_ref().is_ok_and(|lane| lane.batches.is_empty())
+            };
+            if waits.is_empty() || !results.iter().all(is_empty) || Instant::now() >= deadline {
+                return results;
+            }
+            let mut other_lanes: Vec<Lane> = fetches.iter().map(|fetch| fetch.lane).collect();
+            other_lanes.retain(|lane| !loading_lanes.contains(lane));
+            tokio::select! {
+                biased;
+                _ = timeout_at(deadline, select_all(waits)) => {}
+                () = Box::pin(self.wait_for_stored_lanes(&other_lanes)) => {}
+            }
+        }
+    }
+
+    /// Returns no batches for the lanes that are being loaded from a bucket, and adds those lanes to `bucket_waits`.
+    async fn read_available_lanes(
+        &self,
+        fetches: &[LaneFetch],
+        bucket_waits: &BucketWaits,
+    ) -> Vec<Result<FetchedLane, ApiError>> {
         let mut results = Vec::with_capacity(fetches.len());
         let mut remaining = fetches.iter().zip(self.lane_bounds(fetches).await);
         // Read one lane at a time until one returns batches, because only a caller that holds no memory permit may wait
         // for one. The later lanes therefore cannot starve that first lane.
         for (fetch, bounds) in remaining.by_ref() {
-            let result = self.fetch_lane(fetch, bounds, false).await;
+            let result = self.fetch_lane(fetch, bounds, false, bucket_waits).await;
             let has_batches = result.as_ref().is_ok_and(|lane| !lane.batches.is_empty());
             results.push(result);
             if has_batches {
@@ -146,7 +184,7 @@ impl ProtocolSession {
         }
         let mut reads = FuturesOrdered::new();
         for (fetch, bounds) in remaining {
-            reads.push_back(self.fetch_lane(fetch, bounds, true));
+            reads.push_back(self.fetch_lane(fetch, bounds, true, bucket_waits));
             if reads.len() == MAX_CONCURRENT_READS {
                 results.extend(reads.next().await);
             }
@@ -225,6 +263,7 @@ impl ProtocolSession {
         fetch: &LaneFetch,
         bounds: LaneBounds,
         holds_memory_permit: bool,
+        bucket_waits: &BucketWaits,
     ) -> Result<FetchedLane, ApiError> {
         let (start_offset, mut stable_offset, end_offset) = bounds?;
         let LaneFetch { lane, from_offset, stop_before_offset, max_bytes, read_committed } = *fetch;
@@ -243,13 +282,15 @@ impl ProtocolSession {
             stalled_transactions: notices_for(&[]),
             memory_permit: Box::new(()),
         };
-        if from_offset < start_offset
-            && from_offset < self.0.read_call.gateway().reads().first_untrimmed_offset(lane)
-        {
-            return Ok(make_empty_result(start_offset));
+        // With a bucket, the bounds can miss a recent upload, so only a read proves a gap.
+        let reads = self.0.read_call.gateway().reads();
+        let is_start_exact = reads.tier().is_none();
+        if from_offset < start_offset && from_offset < reads.first_untrimmed_offset(lane) {
+            let untrimmed = reads.first_untrimmed_offset(lane).min(start_offset);
+            return Ok(make_empty_result(if is_start_exact { start_offset } else { untrimmed }));
         }
         // Events that this region has deleted may still be readable from another region.
-        let mut gap = (from_offset < start_offset).then_some(LocalGap {
+        let mut gap = (is_start_exact && from_offset < start_offset).then_some(LocalGap {
             end_offset: start_offset,
             lane_end_offset: end_offset,
             has_unknown_transaction_outcome: false,
@@ -285,7 +326,12 @@ impl ProtocolSession {
             memory_budget,
             holds_memory_permit,
         };
-        let read_result = reader.read(&mut gap).await.map_err(|error| match error {
+        let read_result =
+            unless_waiting_for_bucket(pin!(reader.read(&mut gap))).await.unwrap_or_else(|wait| {
+                bucket_waits.lock().push((lane, wait));
+                Ok(None)
+            });
+        let read_result = read_result.map_err(|error| match error {
             PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
             PeerError::Rejected(error) => error,
         })?;
@@ -502,11 +548,12 @@ async fn local_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane
         let read_lane_bounds = |lane: Lane| {
             // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane_state(lane)? else { return Ok((lane, Ok(Default::default()))) };
+            let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
             let extent = StoredLaneExtent {
-                start_offset: state.start_offset,
+                start_offset: retained_range(&state, catalog.tiers().lane(lane, region)).0,
                 end_offset: state.end_offset,
                 last_stable_offset: reader.last_stable_offset(lane, &state)?,
-                visibility: lane_visibility(&reads, &reads.catalog().state(), lane, state.end_offset)?,
+                visibility: lane_visibility(&reads, &catalog, lane, state.end_offset)?,
                 ..StoredLaneExtent::empty(lane)
             };
             Ok((lane, bounds_of(&extent.visible())))
@@ -646,7 +693,7 @@ async fn skip_older_survivors(
         return Ok(offset);
     }
     for _ in 0..MAX_READS_PER_TIME_LOOKUP {
-        let read = move || read_lane_in_region(gateway.reads(), lane, offset, BYTES_PER_TIME_LOOKUP_READ);
+        let read = move || read_lane_with_fallback(gateway.reads(), lane, offset, BYTES_PER_TIME_LOOKUP_READ);
         let (batches, _, _permit) =
             read_with_permit(&gateway.memory_budgets().delivery_memory, BYTES_PER_TIME_LOOKUP_READ, read)
                 .await?;
@@ -676,7 +723,7 @@ async fn offset_for_time_in_batch(
     batch_offset: Offset,
     since: Timestamp,
 ) -> Result<Offset, ApiError> {
-    let read_batch = || read_lane_in_region(gateway.reads(), lane, batch_offset, 1);
+    let read_batch = || read_lane_with_fallback(gateway.reads(), lane, batch_offset, 1);
     let (batches, _, _permit) =
         read_with_permit(&gateway.memory_budgets().delivery_memory, 1, read_batch).await?;
     let Some(LaneBatch { base_offset, batch, .. }) =

@@ -10,6 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+use bytes::Bytes;
 use meridian_batch::{
     BatchError, BatchLimits, BatchView, Record, clear_transactional_flag, decode_batch, dense_runs,
 };
@@ -43,7 +44,7 @@ pub struct LaneRange {
 }
 
 /// The BLAKE3 digest of the stored frames of a lane range, or of their batches.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LaneDigest {
     /// Hash of the frames in order. It covers each frame's header and payload, or only the HLC and payload if the
     /// request sets `hashes_batches_only`.
@@ -96,13 +97,7 @@ impl RangeDigestState {
             range,
             compact_before: Offset::ZERO,
             hasher: blake3::Hasher::new(),
-            digest: LaneDigest {
-                blake3_hash: [0; 32],
-                event_count: 0,
-                frame_count: 0,
-                bytes: 0,
-                first_damage: None,
-            },
+            digest: LaneDigest::default(),
             error: None,
             next_frame: None,
             buffered_rows: Vec::new(),
@@ -175,7 +170,8 @@ impl RangeDigestState {
             // Hash the batch as consumers receive it, because they compare this digest with their own.
             self.hasher.update(&clear_transactional_flag(frame.payload.clone()));
         } else if frame.header.next_offset() <= self.compact_before {
-            hash_events(&mut self.hasher, frame)?;
+            let Frame { header, payload, .. } = frame;
+            LaneDigest::hash_events(&mut self.hasher, header.event_hlc().0, payload, header.is_compacted())?;
         } else {
             self.hasher.update(&frame.header.encode()).update(&frame.payload);
         }
@@ -191,30 +187,35 @@ impl RangeDigestState {
     }
 }
 
-/// Hashes the offset, times and content of each event in a frame. Markers have no events.
-fn hash_events(hasher: &mut blake3::Hasher, frame: &Frame) -> Result<(), BatchError> {
-    if BatchView::new(&frame.payload)?.is_control() {
-        return Ok(());
-    }
-    let batch = clear_transactional_flag(frame.payload.clone());
-    for run in if frame.header.is_compacted() { dense_runs(batch)? } else { vec![batch] } {
-        for Record { offset, event } in decode_batch(run, &BatchLimits::FOR_STORED_BATCHES)? {
-            for number in
-                [offset.0, frame.header.event_hlc().0, event.timestamp.0, event.headers.len() as u64]
-            {
-                hasher.update(&number.to_le_bytes());
-            }
-            let headers = event
-                .headers
-                .iter()
-                .flat_map(|header| [Some(header.key.as_bytes()), header.value.as_deref()]);
-            for field in [event.key.as_deref(), event.value.as_deref()].into_iter().chain(headers) {
-                let length = field.map_or(u64::MAX, |bytes| bytes.len() as u64);
-                hasher.update(&length.to_le_bytes()).update(field.unwrap_or_default());
+impl LaneDigest {
+    /// Hashes the offset, times and content of each event in a batch. Markers have no events.
+    pub fn hash_events(
+        hasher: &mut blake3::Hasher,
+        hlc: u64,
+        batch: &Bytes,
+        is_sparse: bool,
+    ) -> Result<(), BatchError> {
+        if BatchView::new(batch)?.is_control() {
+            return Ok(());
+        }
+        let batch = clear_transactional_flag(batch.clone());
+        for run in if is_sparse { dense_runs(batch)? } else { vec![batch] } {
+            for Record { offset, event } in decode_batch(run, &BatchLimits::FOR_STORED_BATCHES)? {
+                for number in [offset.0, hlc, event.timestamp.0, event.headers.len() as u64] {
+                    hasher.update(&number.to_le_bytes());
+                }
+                let headers = event
+                    .headers
+                    .iter()
+                    .flat_map(|header| [Some(header.key.as_bytes()), header.value.as_deref()]);
+                for field in [event.key.as_deref(), event.value.as_deref()].into_iter().chain(headers) {
+                    let length = field.map_or(u64::MAX, |bytes| bytes.len() as u64);
+                    hasher.update(&length.to_le_bytes()).update(field.unwrap_or_default());
+                }
             }
         }
+        Ok(())
     }
-    Ok(())
 }
 
 impl DigestPass {

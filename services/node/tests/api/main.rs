@@ -72,6 +72,7 @@ mod survival_kafka;
 mod survival_publish;
 mod survival_readers;
 mod survival_transactions;
+mod tiering;
 mod tokens;
 mod traces;
 mod transaction_cuts;

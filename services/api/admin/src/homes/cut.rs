@@ -352,8 +352,7 @@ mod tests {
             retained_bytes: 0,
             offset_at_time: Offset(9),
             last_stable_offset: Offset(4),
-            visibility: None,
-            fenced_revision: 0,
+            ..StoredLaneExtent::empty(lane)
         }];
         let home = StreamHome::new(lane.origin, false);
         let cut = |is_forced| {

@@ -531,8 +531,7 @@ mod tests {
             retained_bytes,
             offset_at_time: Offset(end),
             last_stable_offset: Offset(end),
-            visibility: None,
-            fenced_revision: 0,
+            ..StoredLaneExtent::empty(lane)
         }
     }
 

@@ -1,6 +1,6 @@
 //! Looks up when the event at a reader's position was stored.
 
-use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::tier_fallback::read_lane_with_fallback;
 use meridian_types::{Hlc, Lane, Offset};
 use meridian_wire::ApiError;
 
@@ -16,6 +16,6 @@ pub async fn hlc_at(gateway: &Gateway, lane: Lane, offset: Offset) -> Result<Opt
     if !was_restored && let Some((_, hlc)) = gateway.find_frame(lane, offset).await? {
         return Ok(Some(hlc));
     }
-    let (batches, _) = Box::pin(read_lane_in_region(gateway.reads(), lane, offset, 1)).await?;
+    let (batches, _) = Box::pin(read_lane_with_fallback(gateway.reads(), lane, offset, 1)).await?;
     Ok(batches.first().filter(|batch| batch.previous_end() <= offset).map(|batch| Hlc(batch.hlc)))
 }

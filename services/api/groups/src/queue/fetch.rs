@@ -15,7 +15,8 @@ use super::handle::QueueHandle;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged_batch_error, read_with_permit};
 use meridian_reads::peers::PeerError;
-use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::tier::errors::is_tier_error;
+use meridian_reads::tier_fallback::read_lane_with_fallback;
 
 /// Size of one read. A larger batch is returned whole.
 const BYTES_PER_LANE_READ: usize = 128 * 1024;
@@ -119,7 +120,7 @@ impl QueueHandle {
 impl GroupManager {
     /// Reads batches of a lane from any node of the region that serves it. Also returns the lane's end.
     pub(super) async fn read_batches(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
-        let read_lane = || read_lane_in_region(self.reads(), lane, from, BYTES_PER_LANE_READ);
+        let read_lane = || read_lane_with_fallback(self.reads(), lane, from, BYTES_PER_LANE_READ);
         read_with_permit(&self.gateway().memory_budgets().delivery_memory, BYTES_PER_LANE_READ, read_lane)
             .await
     }
@@ -202,6 +203,7 @@ impl GroupManager {
                 continue;
             }
             let ranges = remote_ranges.get(&lane).into_iter().flatten();
+            let mut bucket_error = None;
             for range in ranges.filter(|range| range.start_offset <= offset && offset < range.end_offset) {
                 match self.read_remote_batches(range.node, lane, offset).await {
                     Ok(batches) => {
@@ -210,8 +212,12 @@ impl GroupManager {
                             .extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
                         break;
                     }
+                    Err(PeerError::Rejected(error)) if is_tier_error(&error) => bucket_error = Some(error),
                     Err(error) => tracing::debug!(%lane, ?error, "failed to read events from another region"),
                 }
+            }
+            if let Some(error) = bucket_error.filter(|_| !events_by_offset.contains_key(&offset)) {
+                return Err(error);
             }
             if !events_by_offset.contains_key(&offset) && self.is_any_region_unreachable() {
                 let message = "cannot fetch the event: this region does not have it, and the event may be in a region \

@@ -9,7 +9,7 @@ use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::{JobOutcome, LeaseLost};
 use meridian_coordination::queue_settings::{check_delivery_or_retry_delay, check_lease_duration};
 use meridian_coordination::stored::GroupId;
-use meridian_types::{Lane, Offset, Origin, StreamId, Timestamp, murmur2};
+use meridian_types::{Hlc, Lane, Offset, Origin, StreamId, Timestamp, murmur2};
 use meridian_wire::{ApiError, Reason, v1};
 use v1::get_queued_event_response::State;
 use v1::settlement::Outcome as WireOutcome;
@@ -138,9 +138,15 @@ impl QueueHandle {
             // The queue may not track an event that was never delivered, so look in the log to see whether the event
             // exists and is delayed.
             State::Waiting if response.tries == 0 && !is_redriven => {
-                let Some((_, hlc)) =
-                    self.manager.gateway().find_frame(position.lane, position.offset).await?
-                else {
+                let (gateway, EventPosition { lane, offset }) = (self.manager.gateway(), position);
+                let mut hlc = gateway.find_frame(lane, offset).await?.map(|(_, hlc)| hlc);
+                if hlc.is_none() && gateway.reads().tier().is_some() {
+                    let (batches, ..) = Box::pin(self.manager.read_batches(lane, offset)).await?;
+                    let tiered =
+                        batches.first().filter(|batch| batch.base_offset <= offset && !batch.is_filler());
+                    hlc = tiered.map(|batch| Hlc(batch.hlc));
+                }
+                let Some(hlc) = hlc else {
                     let message = format!(
                         "offset {} of the requested lane has no event in this region",
                         position.offset

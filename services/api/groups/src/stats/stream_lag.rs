@@ -303,8 +303,7 @@ mod tests {
             retained_bytes: 0,
             offset_at_time: Offset(now.1),
             last_stable_offset: Offset(now.0),
-            visibility: None,
-            fenced_revision: 0,
+            ..StoredLaneExtent::empty(Lane::default())
         };
         NextDeliverableEvent {
             offset: Offset(offset),

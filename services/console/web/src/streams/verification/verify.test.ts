@@ -248,3 +248,12 @@ test('concurrent publishing does not make any region appear behind', async () =>
   expect([report.agree, statuses(report, 0)]).toEqual([true, [OK, OK]]);
   expect(report.events, 'all is compared').toBe(60n * 3n);
 });
+
+test('a difference that log compaction removes is not reported', async () => {
+  const uncompacted = region('eu');
+  uncompacted.lanes[0]?.frames.splice(0, 1, [0, 3, 99]);
+  const states = [copy(uncompacted)];
+  const compacted = copy(region('eu'));
+  const eu: Mirror = { ...compacted, digests: (...call) => (states.pop() ?? compacted).digests(...call) };
+  expect((await verify('orders', [copy(region('us')), eu])).agree).toBe(true);
+});

@@ -78,6 +78,8 @@ type DigestResult =
 
 /** The number of times retention may interfere with a read before the lane counts as damaged. */
 const MAX_TRIM_RETRIES = 3;
+/** The number of times a lane is reread while its digests differ and keep changing. */
+const MAX_CHANGING_LANE_REREADS = 3;
 /** The number of lanes searched for differences concurrently. */
 const LANE_CONCURRENCY = 4;
 
@@ -94,6 +96,7 @@ export async function verify(
   for (let pass = 0; pass < MAX_TRIM_RETRIES; pass += 1) {
     if (!(await rereadTrimmedLanes(copies, laneExtents, read))) break;
   }
+  await rereadDifferingLanes(copies, laneExtents, read);
   const regions = copies.map(
     (copy, index): RegionReport => ({ region: copy.region, ...statusOf(responses[index], index, read) }),
   );
@@ -218,6 +221,32 @@ async function rereadTrimmedLanes(
   );
   for (const [index, { at }] of later.entries()) read[at] = again[index] ?? [];
   return later.length > 0;
+}
+
+/**
+ * Rereads the lanes that differ until they agree or each region repeats its digest. A region that answers
+ * late may have compacted more than the others had.
+ */
+async function rereadDifferingLanes(
+  copies: readonly Mirror[],
+  laneExtents: readonly LaneExtents[],
+  read: DigestResult[][],
+): Promise<void> {
+  const digestsOf = (results: readonly DigestResult[] = []) =>
+    results.flatMap((result) => (result?.kind === 'digest' ? [result.digest] : []));
+  const differs = (index: number) => new Set(digestsOf(read[index])).size > 1;
+  let pending = [...laneExtents.entries()].filter(([index]) => differs(index));
+  for (let pass = 0; pass < MAX_CHANGING_LANE_REREADS; pass += 1) {
+    const lanes = pending.map(([, lane]) => lane);
+    const rereads = await readAll(copies, lanes, () => {});
+    pending = pending.filter(([index], position) => {
+      const [before, after] = [digestsOf(read[index]), digestsOf(rereads[position])];
+      // A failed reread does not refute a difference.
+      if (after.length < before.length) return false;
+      read[index] = rereads[position] ?? [];
+      return differs(index) && after.join() !== before.join();
+    });
+  }
 }
 
 function maxEnd(extents: LaneExtents['extents']): bigint {

@@ -1,0 +1,74 @@
+//! Completes a read of the volume with the bucket's batches.
+//!
+//! The volume is read before the catalog, and a node evicts only what its catalog lists. An eviction during the read
+//! therefore shows as a gap or an unknown outcome that the row covers.
+
+use meridian_types::{Lane, Offset, Timestamp};
+use meridian_wire::ApiError;
+
+use super::catalog_sync::ExplainedLosses;
+use super::chunks::TieredLane;
+use crate::gap_search::{ReadMode, split_at_gap};
+use crate::lane_read::LaneBatch;
+use crate::local_batches::{abort_quarantined_batches, clip_before};
+use crate::reads::ReadRouter;
+
+/// Whether the region has a bucket, as far as this node's configuration or catalog says.
+pub(crate) fn has_bucket(reads: &ReadRouter) -> bool {
+    reads.tier().is_some()
+        || reads.catalog().state().tiers().store_id(reads.shard_host().local_origin().region).is_some()
+}
+
+/// Replaces the volume's batches if they start with a gap or an unknown outcome that the bucket can fill. Otherwise
+/// ends them before the next one. `end` is the lane's visible end.
+pub(crate) async fn complete_read(
+    reads: &ReadRouter,
+    lane: Lane,
+    from: Offset,
+    max_bytes: usize,
+    (mut local, end): (Vec<LaneBatch>, Offset),
+) -> Result<Vec<LaneBatch>, ApiError> {
+    let Some(gap) = split_at_gap(&mut local, from, end, ReadMode::Subscription) else { return Ok(local) };
+    let (before, region) = (gap.end_offset.min(end), reads.shard_host().local_origin().region);
+    let mut is_catalog_checked = false;
+    loop {
+        let catalog = reads.catalog().state();
+        let from = from.max(catalog.trimmed_before_offset(lane));
+        let tiered = match TieredLane::open(reads, &catalog, lane, from, before)? {
+            Some(tiered) => match tiered.read(from, before, max_bytes).await {
+                Ok(batches) => batches,
+                Err(error) => {
+                    tiered.retry_if_replaced(from, Timestamp(0), error)?;
+                    continue;
+                }
+            },
+            None => Vec::new(),
+        };
+        if tiered.first().is_some_and(|first| first.previous_end() <= local[0].previous_end().max(from)) {
+            let mut batches = clip(tiered, before);
+            reads.apply_transaction_cuts(lane, &mut batches, end);
+            abort_quarantined_batches(&reads.catalog().state(), lane, &mut batches);
+            return Ok(batches);
+        }
+        if let Some(first) = tiered.first() {
+            // The bucket may know the outcomes of the later batches.
+            local.truncate(local.partition_point(|batch| batch.next_offset() <= first.previous_end()).max(1));
+            return Ok(local);
+        }
+        let tiered_end = catalog.tiers().lane(lane, region).map_or(Offset::ZERO, |tiered| tiered.end);
+        if is_catalog_checked || before <= from.max(tiered_end) {
+            return Ok(local);
+        }
+        ExplainedLosses::find(reads, lane.stream).await?.check(lane, before)?;
+        is_catalog_checked = true;
+    }
+}
+
+/// Ends a read at `before`, which must be after the start of the first batch or of its hole.
+pub(crate) fn clip(mut batches: Vec<LaneBatch>, before: Offset) -> Vec<LaneBatch> {
+    if batches[0].base_offset >= before {
+        return vec![clip_before(&batches[0], before)];
+    }
+    batches.retain(|batch| batch.base_offset < before);
+    batches
+}

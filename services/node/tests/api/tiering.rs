@@ -1,0 +1,162 @@
+//! Tests of reading evicted events from a bucket, which is a directory.
+
+use std::path::PathBuf;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, TransactionalId,
+};
+use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag};
+use meridian_node::config::{ConfigDuration, NodeConfig};
+use meridian_sdk::verify::{CopyStatus, RemoteCopy, Report, verify};
+use meridian_sdk::{Client, ClientOptions};
+use meridian_segments::{MasterKeys, STREAMS_PREFIX};
+use meridian_types::Timestamp;
+use meridian_wire::v1;
+
+use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
+use crate::mirror_retention::enable_fast_retention;
+use crate::support::*;
+use crate::transaction_cuts::{read_natively, read_with_kafka, subscribe};
+
+const STREAM: &str = "orders";
+const EARLIEST: i64 = -2;
+
+fn bucket_dir(config: &NodeConfig) -> PathBuf {
+    config.file.parent().unwrap().with_extension("bucket")
+}
+
+/// Gives every region except ap a bucket.
+fn enable_tiering(config: &mut NodeConfig) {
+    enable_fast_retention(config);
+    add_kafka_listener(config);
+    if config.node.region.to_string() != "ap" {
+        let key_file = bucket_dir(config).with_extension("key");
+        std::fs::create_dir_all(bucket_dir(config)).unwrap();
+        std::fs::write(&key_file, MasterKeys::generate_file_text()).unwrap();
+        config.tiering.url = Some(bucket_dir(config).display().to_string());
+        config.tiering.key_file = Some(key_file);
+        config.tiering.upload_within = ConfigDuration::from_millis(100);
+    }
+}
+
+async fn create_tiered(node: &TestNode, stream: &str, home: Option<v1::HomeSettings>) {
+    let settings =
+        v1::StreamSettings { partitions: 1, local_retention_ms: Some(1), home, ..Default::default() };
+    let request =
+        v1::CreateStreamRequest { stream: Some(stream_ref(stream)), settings: Some(settings), timeout_ms: 0 };
+    node.streams().create_stream(request).await.unwrap();
+}
+
+/// Publishes a batch of numbers, each of which is also its event's timestamp.
+async fn publish(node: &TestNode, stream: &str, numbers: &[u64]) {
+    let mut batch = BatchBuilder::new(Codec::None);
+    for number in numbers {
+        batch.push(&Event { timestamp: Timestamp(*number), ..event(number.to_string()) }).unwrap();
+    }
+    node.publish_batch(batch_request(stream, 0, batch.build().unwrap())).await.unwrap();
+}
+
+async fn transact(kafka: &mut KafkaClient, value: &'static str, is_committed: bool) {
+    let name = TransactionalId(value.into());
+    let request = InitProducerIdRequest::default().with_transactional_id(Some(name.clone()));
+    let producer = kafka.call(4, request.with_transaction_timeout_ms(60_000)).await;
+    let (id, epoch) = (producer.producer_id, producer.producer_epoch);
+    let topic = AddPartitionsToTxnTopic::default().with_name(to_topic_name(STREAM)).with_partitions(vec![0]);
+    let request = AddPartitionsToTxnRequest::default()
+        .with_v3_and_below_transactional_id(name.clone())
+        .with_v3_and_below_producer_id(id)
+        .with_v3_and_below_producer_epoch(epoch);
+    kafka.call(3, request.with_v3_and_below_topics(vec![topic])).await;
+    let batch = set_transactional_flag(batch_of(&[value], Some((id.0, epoch, 0))));
+    kafka.produce(STREAM, batch, 10_000).await.unwrap();
+    let request =
+        EndTxnRequest::default().with_transactional_id(name).with_producer_id(id).with_producer_epoch(epoch);
+    assert_eq!(kafka.call(3, request.with_committed(is_committed)).await.error_code, 0);
+}
+
+async fn wait_until_evicted(node: &TestNode, stream: &'static str, offset: i64) {
+    let mut kafka = KafkaClient::connect(node).await;
+    let tiered_bytes = async || node.read_metric("meridian_tier_read_bytes_total").await;
+    let before = tiered_bytes().await;
+    wait_until("a fetch reads the bucket", async || {
+        kafka.fetch(stream, offset).await.is_ok() && tiered_bytes().await > before
+    })
+    .await;
+}
+
+async fn assert_reads(node: &TestNode, stream: &'static str, expected: &[i64]) {
+    let last = expected.last().unwrap().to_string();
+    assert_eq!(read_natively(&mut subscribe(node, stream).await, &last).await, expected);
+    assert_eq!(read_with_kafka(node, stream, &last).await, expected);
+}
+
+async fn verify_regions(nodes: &[TestNode], stream: &str) -> Report {
+    let copies = nodes.iter().map(|TestNode { config, .. }| {
+        let client =
+            Client::connect(vec![format!("http://{}", config.listen.client)], ClientOptions::default());
+        RemoteCopy::new(config.node.region.to_string(), stream, &client.unwrap())
+    });
+    Box::pin(verify(stream, &copies.collect::<Vec<_>>())).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn evicted_events_are_readable_and_a_lost_object_is_an_error() {
+    let mut node = TestNode::start_with(enable_tiering).await;
+    create_tiered(&node, STREAM, None).await;
+    publish(&node, STREAM, &[10, 20]).await;
+    publish(&node, STREAM, &[30, 40]).await;
+    let mut kafka = KafkaClient::connect(&node).await;
+    transact(&mut kafka, "50", false).await;
+    transact(&mut kafka, "60", true).await;
+    wait_until_evicted(&node, STREAM, 7).await;
+    assert_reads(&node, STREAM, &[10, 20, 30, 40, 60]).await;
+    for (time, offset) in [(EARLIEST, 0), (1, 0), (21, 2), (40, 3)] {
+        assert_eq!(kafka.offset_at(STREAM, time).await, offset, "time {time}");
+    }
+    assert!(verify_regions(std::slice::from_ref(&node), STREAM).await.agree);
+
+    std::fs::remove_dir_all(bucket_dir(&node.config).join(STREAMS_PREFIX)).unwrap();
+    let report = verify_regions(std::slice::from_ref(&node), STREAM).await;
+    let status = &report.lanes[0].copies[0].status;
+    assert!(matches!(status, CopyStatus::Damaged { damaged_at: Some(0), .. }), "{status:?}");
+    // A restart empties the caches.
+    node.request_stop();
+    node.wait_stopped().await;
+    node.restart().await;
+    publish(&node, STREAM, &[70]).await;
+    let mut kafka = KafkaClient::connect(&node).await;
+    assert_eq!(kafka.fetch(STREAM, 0).await, Err(ResponseError::KafkaStorageError));
+    assert_eq!(kafka.offset_at(STREAM, EARLIEST).await, 0);
+    assert_eq!(kafka.fetch(STREAM, 8).await, Ok(vec![8]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_agree_and_stand_in_for_a_failed_bucket() {
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], enable_tiering).await;
+    for (stream, global_order) in [("home", false), ("ordered", true)] {
+        let home = v1::HomeSettings { region: "us".into(), global_order, ..Default::default() };
+        create_tiered(&nodes[0], stream, Some(home)).await;
+        publish(&nodes[0], stream, &[10, 20]).await;
+        assert_reads(&nodes[2], stream, &[10, 20]).await;
+        publish(&nodes[2], stream, &[30, 40]).await;
+        wait_until_evicted(&nodes[1], stream, 3).await;
+        for node in &nodes {
+            assert_reads(node, stream, &[10, 20, 30, 40]).await;
+        }
+        let report = verify_regions(&nodes, stream).await;
+        assert!(report.agree && report.events == 4, "{report:?}");
+    }
+
+    let eu = &mut nodes[1];
+    eu.request_stop();
+    eu.wait_stopped().await;
+    std::fs::remove_dir_all(bucket_dir(&eu.config)).unwrap();
+    eu.restart().await;
+    for stream in ["home", "ordered"] {
+        assert_reads(eu, stream, &[10, 20, 30, 40]).await;
+        assert_eq!(KafkaClient::connect(eu).await.offset_at(stream, 20).await, 1);
+    }
+    assert_eq!(eu.read_metric("meridian_tier_read_bytes_total").await, 0);
+}

@@ -61,6 +61,12 @@ region:
     nodes: 3
     storage:
       size: 20Gi
+    # Tiered storage. docs/operate/buckets.md shows how to create the Secret.
+    # tiering:
+    #   url: s3://acme-meridian/eu
+    #   region: eu-west-1
+    #   keySecretName: eu-tiering
+    #   credentialsSecretName: eu-tiering
     resources:
       requests: {cpu: 250m, memory: 2Gi}
       limits: {memory: 2Gi}

@@ -9,15 +9,15 @@
 #   meridian-VERSION-linux-ARCHITECTURE.image.tar
 #   meridian-operator-VERSION-linux-ARCHITECTURE.image.tar   if the OPERATOR binary is given
 #
-# An image contains only its binary and the C and C++ libraries of the host's Debian release: no shell and no package manager. It runs as a
-# user other than root, and writes nothing outside its volume.
+# An image contains only its binary, and the C and C++ libraries and public CA certificates of the host's Debian release: no shell and no
+# package manager. It runs as a user other than root, and writes nothing outside its volume.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 umask 022
 for_test=false
 [[ $1 != --test ]] || { for_test=true && shift; }
 out=$(cd "$1" && pwd)
-"$here/tools.sh" mmdebstrap=mmdebstrap jq=jq openssl=openssl objcopy=binutils
+"$here/tools.sh" mmdebstrap=mmdebstrap jq=jq openssl=openssl objcopy=binutils /usr/sbin/update-ca-certificates=ca-certificates
 . "$here/names.sh"
 
 work=$(mktemp -d)
@@ -39,6 +39,9 @@ build() {
     local root=$work/$1 layer=$work/$1.tar archive=$out/$1-$version-linux-$architecture.image.tar folder
     mkdir -p "$root"/{etc,tmp}
     chmod 1777 "$root/tmp"
+    # The host's own bundle could contain private CAs.
+    cat /usr/share/ca-certificates/mozilla/*.crt | install -D -m 644 /dev/stdin "$root/etc/ssl/certs/ca-certificates.crt"
+    $for_test || install -D -m 644 /usr/share/doc/ca-certificates/copyright "$root/usr/share/doc/ca-certificates/copyright"
     # From Debian 13 on, the dynamic loader is only in /usr, but binaries still refer to its old path.
     for folder in lib lib64; do
         tar -tf "$libraries" "./$folder" >/dev/null 2>&1 || ln -s "usr/$folder" "$root/$folder"

@@ -1253,6 +1253,36 @@ spec:
                 required:
                 - size
                 type: object
+              tiering:
+                description: The region's bucket for tiered storage. A change restarts one node at a time.
+                nullable: true
+                properties:
+                  credentialsSecretName:
+                    description: Secret whose key `credentials` holds the store's credentials file. Nodes reload it.
+                    nullable: true
+                    pattern: ^[a-z0-9.-]+$
+                    type: string
+                  endpoint:
+                    description: Address of the store, if it is not the cloud's default.
+                    nullable: true
+                    pattern: ^https?://\S+$
+                    type: string
+                  keySecretName:
+                    description: Secret whose key `master-keys` holds the master keys. Nodes read it at startup.
+                    pattern: ^[a-z0-9.-]+$
+                    type: string
+                  region:
+                    description: The S3 region of the bucket.
+                    nullable: true
+                    type: string
+                  url:
+                    description: Bucket and prefix, such as `s3://acme/eu`, `gs://acme/eu` or `azure://acme/events/eu`.
+                    pattern: ^(s3|gs|azure)://[A-Za-z0-9._/-]+$
+                    type: string
+                required:
+                - keySecretName
+                - url
+                type: object
               version:
                 description: |-
                   Meridian release in the image, such as `0.3.0`. Defaults to the image's tag. The operator refuses a

@@ -28,6 +28,7 @@ module "region" {
   package              = var.package
   package_sha256       = var.package_sha256
   settings             = var.settings
+  tiering_secrets      = var.tiering_secrets
   certificates         = var.certificates
   certificates_command = var.certificates_command
   operator_key         = var.operator_key

@@ -73,6 +73,14 @@ variable "settings" {
   default     = {}
 }
 
+variable "tiering_secrets" {
+  description = "The master keys and the credentials file for the bucket in `settings.tiering.url`."
+  type        = object({ key = optional(string), credentials = optional(string) })
+  default     = {}
+  nullable    = false
+  sensitive   = true
+}
+
 variable "certificates" {
   description = "TLS files to install in /etc/meridian/tls: for each node name, a map from file name to content."
   type        = map(map(string))

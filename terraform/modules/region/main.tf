@@ -6,6 +6,7 @@ terraform {
 locals {
   encrypted = !try(var.settings.listen.insecure_non_loopback, false)
   scheme    = local.encrypted ? "https" : "http"
+  bucket    = try(coalesce(var.settings.tiering.url), "")
 
   # The settings of docs/operate/security.md, plus the admin listener for load balancers and monitoring.
   defaults = {
@@ -15,6 +16,11 @@ locals {
       peer_cert   = "peer.crt", peer_key = "peer.key", peer_ca = "ca.crt", peer_crl = "ca.crl"
       admin_cert  = "client.crt", admin_key = "client.key"
     } : key => "tls/${file}" if local.encrypted }
+    # These secrets share the directory of the TLS keys, so that `certificates_command` can fetch them too.
+    tiering = merge(
+      { for key, file in { key_file = "tls/tiering.key" } : key => file if local.bucket != "" },
+      { for key, file in { credentials_file = "tls/tiering.credentials" } : key => file if can(regex("^(s3|gs|azure)://", local.bucket)) },
+    )
   }
   # TOML encodes strings, numbers and lists as JSON does. Tables need their own syntax.
   settings = {
@@ -79,6 +85,7 @@ locals {
       "/etc/systemd/system/meridian-founded.service"          = { permissions = "0644", content = file("${path.module}/founded.service") }
     },
     { for file, content in lookup(var.certificates, name, {}) : "/etc/meridian/tls/${file}" => { permissions = "0600", content = content } },
+    { for name, content in var.tiering_secrets : "/etc/meridian/tls/tiering.${name}" => { permissions = "0600", content = content } if content != null },
     { for path, key in { "/etc/meridian/operator.key" = var.operator_key } : path => { permissions = "0600", content = key } if key != null && !node.is_founder },
   ) }
 

@@ -63,6 +63,8 @@ expect_rejected 'Region eu is not in cluster.regions (us)' 's/region  = "us"/reg
 expect_rejected 'Region us sets joins_as, but is also in cluster.regions' 's/region  = "us"/&\n  joins_as = "region"/'
 expect_rejected 'without a port or scheme; the ports are always 7401, 7501 and 7601. Invalid addresses: 10.0.0.2:7401' 's/address = "10.0.0.2"/address = "10.0.0.2:7401"/'
 expect_rejected 'No certificates for us-3' 's/for id in \[1, 2, 3\]/for id in [1, 2]/'
+bucket='settings = { tiering = { url = "s3://acme/us" } }'
+expect_rejected 'needs a master key' "s,^  region  = .*,&\n$bucket,"
 echo 'a region as code: what cannot work is refused'
 
 # After the first start, new machines must not bootstrap a cluster.
@@ -73,6 +75,20 @@ echo 'output "configuration" { value = module.us.configurations["us-1"] }' >>"$f
 terraform -chdir="$founded" apply -no-color -auto-approve >/dev/null
 terraform -chdir="$founded" output -raw configuration >"$founded/node.toml"
 grep --quiet '^allow_founding = false$' "$founded/node.toml" || { echo 'FAILED: allow_founding does not reach node.toml' >&2; exit 1; }
+meridian config check "$founded/node.toml" >/dev/null
+
+# The bucket's secrets reach the files that node.toml names.
+sed -i "s,^  region  = .*,&\n$bucket\ntiering_secrets = { key = \"the-key\"\ncredentials = \"the-credentials\" }," "$founded/main.tf"
+echo 'output "files" {
+  value = nonsensitive({ for file in yamldecode(module.us.user_data["us-1"]).write_files : file.path => file.content })
+}' >>"$founded/main.tf"
+terraform -chdir="$founded" apply -no-color -auto-approve >/dev/null
+terraform -chdir="$founded" output -json files | python3 -c 'import json, sys, tomllib
+files = json.load(sys.stdin)
+tiering = tomllib.loads(files["/etc/meridian/node.toml"])["tiering"]
+for name in "key", "credentials":
+    assert files["/etc/meridian/" + tiering[name + "_file"]] == "the-" + name, name'
+terraform -chdir="$founded" output -raw configuration >"$founded/node.toml"
 meridian config check "$founded/node.toml" >/dev/null
 
 # Generate a whole cluster from one variable file, and check that one node of each region accepts its configuration.

@@ -209,6 +209,19 @@ variable "settings" {
   }
 }
 
+variable "tiering_secrets" {
+  description = "The master keys and the credentials file for the bucket in `settings.tiering.url`. They become part of the user data and the Terraform state; to avoid that, let `certificates_command` write tiering.key and tiering.credentials."
+  type        = object({ key = optional(string), credentials = optional(string) })
+  default     = {}
+  nullable    = false
+  sensitive   = true
+
+  validation {
+    condition     = local.bucket == "" || var.tiering_secrets.key != null || var.certificates_command != null || can(var.settings.tiering.key_file)
+    error_message = "`settings.tiering.url` needs a master key. Set `tiering_secrets.key` to the output of `openssl rand -base64 32`, or let `certificates_command` write tiering.key."
+  }
+}
+
 variable "certificates" {
   description = "TLS files to install in /etc/meridian/tls, as created by `meridian pki issue node`: for each node name, a map from file name to content. The files become part of the user data and the Terraform state; use `certificates_command` to avoid that."
   type        = map(map(string))

@@ -102,6 +102,9 @@ pub struct RegionSpec {
     pub version: Option<String>,
     /// The disk of each node.
     pub storage: StorageSpec,
+    /// The region's bucket for tiered storage. A change restarts one node at a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tiering: Option<TieringSpec>,
     /// Values of the label `topology.kubernetes.io/zone`. Each new node is pinned to the zone with the fewest
     /// nodes. If empty, the scheduler spreads the nodes over the zones where it can.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -154,6 +157,28 @@ pub struct StorageSpec {
     /// Storage class of new disks. Defaults to the Kubernetes cluster's default class.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_class_name: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct TieringSpec {
+    /// Bucket and prefix, such as `s3://acme/eu`, `gs://acme/eu` or `azure://acme/events/eu`.
+    #[schemars(regex(pattern = r"^(s3|gs|azure)://[A-Za-z0-9._/-]+$"))]
+    pub url: String,
+    /// Address of the store, if it is not the cloud's default.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = r"^https?://\S+$"))]
+    pub endpoint: Option<String>,
+    /// The S3 region of the bucket.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// Secret whose key `master-keys` holds the master keys. Nodes read it at startup.
+    #[schemars(regex(pattern = r"^[a-z0-9.-]+$"))]
+    pub key_secret_name: String,
+    /// Secret whose key `credentials` holds the store's credentials file. Nodes reload it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = r"^[a-z0-9.-]+$"))]
+    pub credentials_secret_name: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]

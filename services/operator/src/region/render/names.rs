@@ -20,6 +20,10 @@ pub const EXTERNAL_KAFKA_PORT: u16 = 9094;
 
 pub const DATA_DIR: &str = "/var/lib/meridian";
 pub const TLS_DIR: &str = "/etc/meridian-tls";
+/// The keys of the tiering Secrets, which are also their file names in [`TIERING_DIR`].
+pub const MASTER_KEYS_FILE: &str = "master-keys";
+pub const BUCKET_CREDENTIALS_FILE: &str = "credentials";
+pub const TIERING_DIR: &str = "/etc/meridian-tiering";
 
 /// Name of a node's pod, claim, ConfigMap and external Service.
 pub fn node_name(region: &MeridianRegion, id: u32) -> String {

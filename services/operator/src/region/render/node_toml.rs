@@ -4,8 +4,9 @@ use toml::{Table, Value};
 
 use super::error::RenderError;
 use super::names::{
-    ADMIN_PORT, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT,
-    REGISTRY_PORT, TLS_DIR, client_url, external_host, internal_host, node_name, peer_url,
+    ADMIN_PORT, BUCKET_CREDENTIALS_FILE, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT,
+    KAFKA_PORT, MASTER_KEYS_FILE, PEER_PORT, REGISTRY_PORT, TIERING_DIR, TLS_DIR, client_url, external_host,
+    internal_host, node_name, peer_url,
 };
 use super::seed::ClusterSeedConfig;
 use crate::region::crd::MeridianRegion;
@@ -34,6 +35,7 @@ pub fn node_settings(region: &MeridianRegion, id: u32) -> Result<Table, RenderEr
         set_setting(&mut settings, "tls", key, format!("{TLS_DIR}/{file}"));
     }
     add_listener_settings(&mut settings, region, id);
+    add_tiering_settings(&mut settings, region);
     // Pass the memory limit explicitly, because some container runtimes do not let the node read it from the cgroup.
     if let Some(bytes) = memory_limit(region)?
         && settings.get("limits").and_then(|limits| limits.get("memory")).is_none()
@@ -109,6 +111,25 @@ fn add_listener_settings(settings: &mut Table, region: &MeridianRegion, id: u32)
     }
 }
 
+fn add_tiering_settings(settings: &mut Table, region: &MeridianRegion) {
+    let Some(tiering) = &region.spec.tiering else { return };
+    set_setting(settings, "tiering", "url", tiering.url.as_str());
+    set_setting(settings, "tiering", "key_file", format!("{TIERING_DIR}/{MASTER_KEYS_FILE}"));
+    if tiering.credentials_secret_name.is_some() {
+        set_setting(
+            settings,
+            "tiering",
+            "credentials_file",
+            format!("{TIERING_DIR}/{BUCKET_CREDENTIALS_FILE}"),
+        );
+    }
+    for (key, value) in [("endpoint", &tiering.endpoint), ("region", &tiering.region)] {
+        if let Some(value) = value {
+            set_setting(settings, "tiering", key, value.as_str());
+        }
+    }
+}
+
 fn memory_limit(region: &MeridianRegion) -> Result<Option<u64>, RenderError> {
     let limits = region.spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let Some(limit) = limits.and_then(|limits| limits.get("memory")) else { return Ok(None) };
@@ -140,6 +161,9 @@ fn remedy_for_reserved_setting(section: &str, key: &str) -> Option<&'static str>
     match (section, key) {
         ("tls", "connection_age") | ("auth", "oidc") => None,
         ("tls", _) => Some("use spec.certificates"),
+        ("tiering", "url" | "endpoint" | "region" | "key_file" | "credentials_file") => {
+            Some("use spec.tiering")
+        }
         ("listen", _) => Some("use spec.listeners"),
         ("placement", "replication") => Some("use spec.replicationFactor"),
         ("auth", _) => Some("remove it, because authentication is always enabled"),

@@ -4,9 +4,9 @@ use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
 use super::names::{
-    ADMIN_PORT, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT,
-    REGISTRY_PORT, TLS_DIR, node_name, nodes_service_name, owner_secret_name, selector_labels,
-    tls_secret_name,
+    ADMIN_PORT, BUCKET_CREDENTIALS_FILE, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT,
+    KAFKA_PORT, MASTER_KEYS_FILE, PEER_PORT, REGISTRY_PORT, TIERING_DIR, TLS_DIR, node_name,
+    nodes_service_name, owner_secret_name, selector_labels, tls_secret_name,
 };
 use crate::region::crd::{DISK_FORMAT_CONTAINER, MeridianRegion};
 
@@ -82,6 +82,18 @@ fn pod_volumes(region: &MeridianRegion, id: u32, is_founder: bool) -> Vec<Value>
             "defaultMode": 0o440,
         }}));
     }
+    if let Some(tiering) = &region.spec.tiering {
+        let source = |name: &str, key: &str, is_optional: bool| {
+            let items = json!([{"key": key, "path": key}]);
+            json!({"secret": {"name": name, "items": items, "optional": is_optional}})
+        };
+        let mut sources = vec![source(&tiering.key_secret_name, MASTER_KEYS_FILE, false)];
+        if let Some(name) = &tiering.credentials_secret_name {
+            // A node starts without credentials, and reports that they are missing.
+            sources.extend([BUCKET_CREDENTIALS_FILE, "ca.crt"].map(|key| source(name, key, true)));
+        }
+        volumes.push(json!({"name": "tiering", "projected": {"sources": sources, "defaultMode": 0o440}}));
+    }
     volumes
 }
 
@@ -109,7 +121,12 @@ fn node_container(region: &MeridianRegion) -> Value {
         ("kafka-external", EXTERNAL_KAFKA_PORT, is_external && listeners.kafka),
     ];
     let ports = ports.into_iter().filter(|(_, _, is_enabled)| *is_enabled);
-    let mut node = container_manifest(region, NODE_CONTAINER, &["serve"], Vec::new());
+    let mounts = region
+        .spec
+        .tiering
+        .iter()
+        .map(|_| json!({"name": "tiering", "mountPath": TIERING_DIR, "readOnly": true}));
+    let mut node = container_manifest(region, NODE_CONTAINER, &["serve"], mounts.collect());
     node["ports"] = ports.map(|(name, port, _)| json!({"name": name, "containerPort": port})).collect();
     // `/healthz` succeeds while a node waits for admission or for a majority, so neither causes a restart.
     node["startupProbe"] = http_probe("/healthz", 1, STARTUP_TIMEOUT_SECONDS);

@@ -84,6 +84,24 @@ fn user_settings_are_merged_and_stay_text() {
 }
 
 #[test]
+fn tiering_secrets_are_mounted_where_the_node_reads_them() {
+    let tiering =
+        json!({"url": "s3://b/eu", "region": "r", "keySecretName": "k", "credentialsSecretName": "c"});
+    let fields = json!({"tiering": tiering, "config": "tiering.cache_bytes = '1KiB'"});
+    let settings = config(fields.clone(), 4).tiering;
+    assert_eq!((settings.region.as_deref(), settings.cache_bytes.get()), (Some("r"), 1024));
+    let pod = json!(render(&region(fields), |renderer| renderer.pod(&node(4))).unwrap().spec);
+    let (mount, volume) = (&pod["containers"][0]["volumeMounts"][0], &pod["volumes"][3]);
+    assert_eq!(mount["name"], volume["name"]);
+    for (index, name, file) in [(0, "k", settings.key_file), (1, "c", settings.credentials_file)] {
+        let secret = &volume["projected"]["sources"][index]["secret"];
+        let dir = Path::new(mount["mountPath"].as_str().unwrap());
+        assert_eq!(secret["name"], name);
+        assert_eq!(file, secret["items"][0]["path"].as_str().map(|path| dir.join(path)));
+    }
+}
+
+#[test]
 fn single_sign_on_can_be_configured() {
     let settings = "[[auth.oidc]]\nissuer = 'https://login.example.com'\naudience = 'meridian'";
     let auth = config(json!({ "config": settings }), 1).auth;
@@ -98,6 +116,7 @@ fn invalid_settings_name_the_key_or_the_line() {
         ("tls = { peer_mode = 'allow' }", "must not set tls.peer_mode"),
         ("[[cluster.nodes]]\nid = 9", "must not set cluster.nodes"),
         ("placement.replication = 1", "use spec.replicationFactor"),
+        ("tiering.url = '/tmp'", "use spec.tiering"),
         ("node = 1", "invalid value for node"),
         ("[log]\nlevel = debug", "line 2"),
     ] {

@@ -166,7 +166,8 @@ fn tiering_memory_bytes(tiering: &TieringSection) -> u64 {
     if tiering.url.is_none() {
         return 0;
     }
-    tiering.cache_bytes.0.saturating_add(tiering.segment_bytes.0.saturating_mul(4))
+    // Reads count towards the cache, and hold both the ciphertext and the plaintext while they decrypt.
+    tiering.cache_bytes.0.saturating_mul(2).saturating_add(tiering.segment_bytes.0.saturating_mul(4))
 }
 
 #[cfg(test)]
@@ -190,7 +191,7 @@ mod tests {
         assert_eq!(memory_bound_increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.group_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.internal.key_table_bytes += 10), 10);
-        assert_eq!(memory_bound_increase(&|c| c.tiering.url = Some("x".into())), 192 << 20);
+        assert_eq!(memory_bound_increase(&|c| c.tiering.url = Some("x".into())), 256 << 20);
         assert_eq!(memory_bound_increase(&|c| c.limits.tail_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
         assert_eq!(

@@ -163,6 +163,7 @@ impl ClientServers {
         tasks.spawn(meridian_reads::receipt_exchange::run_receipt_exchange(gateway.reads().clone()));
         tasks.spawn(gateway.clone().run_sequencer());
         tasks.spawn(meridian_reads::lane_index::run_producer_lookups(gateway.reads().clone()));
+        tasks.spawn(meridian_reads::tier::monitor::run_tier_monitor(gateway.reads().clone()));
         tasks.spawn(meridian_reads::seals::run_barrier_requests(gateway.reads().clone()));
         tasks.spawn(meridian_admin::homes::automatic_failover::run_automatic_failover(admin_api.clone()));
         tasks.spawn(meridian_admin::operate::failover::operation::resume_interrupted_failovers(

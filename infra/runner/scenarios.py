@@ -154,6 +154,12 @@ def kafka_clients(part: str, *covers: str) -> Step:
     )
 
 
+def tiering(part: str) -> Step:
+    crates = ["common/bucket", "log/*", "api/tiering", "api/reads"]
+    files = ["chaos/tiering/*", *(f"services/{crate}/src/*" for crate in crates)]
+    return end_to_end(f"tiering:{part}", f"chaos/tiering/test.sh {part}", *files)
+
+
 # The stream kind and the nodes per region that each seed selects. See `layouts` in chaos/model/model_test.go.
 MODEL_LAYOUTS = ["ordered-1", "regional-3", "home-1", "regional-1", "home-3", "ordered-3"]
 
@@ -228,6 +234,7 @@ ON_DEMAND = [
     # Nine unoptimised nodes saturate two cores, and readers then miss their deadline.
     model("ordered-3"),
     kafka_clients("connect", "services/tools/import/*"),
+    *map(tiering, ["capacity", "faults"]),
     simulation("mutants"),
     Step("sim:random", "make sim sim-mutants", [*SIMULATED_FILES, *NODE_SIMULATION_FILES]),
     end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),

@@ -57,14 +57,18 @@ impl BackupApi {
         request: v1::HoldCompactionRequest,
     ) -> Result<v1::HoldCompactionResponse, ApiError> {
         self.0.check_ready()?;
-        let id = self.0.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?.id;
-        let duration = Duration::from_millis(request.hold_ms.into());
+        let row = self.0.gateway().resolve_locally_stored_stream(request.stream.as_ref(), 0).await?;
+        let (id, duration) = (row.id, Duration::from_millis(request.hold_ms.into()));
         if duration > MAX_COMPACTION_HOLD {
             return Err(invalid_argument(format!(
                 "invalid value {} for hold_ms: expected at most {}",
                 request.hold_ms,
                 MAX_COMPACTION_HOLD.as_millis()
             )));
+        }
+        if !duration.is_zero() && !self.0.reads().compaction_holds().is_held(id) {
+            let principal = self.0.gateway().principal().map(tracing::field::display);
+            tracing::info!(stream = %row.name, principal, "a backup has paused log compaction");
         }
         self.0.reads().compaction_holds().hold(id, duration);
         // Backups must work while the catalog has no majority, and the horizon cannot advance then.

@@ -4,6 +4,7 @@
 //! the first hole that it passes below a lane's purge offset. It still receives every surviving event.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use meridian_reads::lane_read::LaneBatch;
 use meridian_types::{Lane, Offset};
@@ -17,6 +18,19 @@ impl PurgedTombstones {
         self.0.insert(lane, offset);
     }
 
+    /// Returns the index of the first batch whose hole may have had a needed tombstone within `offsets`.
+    pub fn first_needed_hole(
+        &self,
+        lane: Lane,
+        offsets: Range<Offset>,
+        batches: &[LaneBatch],
+    ) -> Option<usize> {
+        let needed_from = self.0.get(&lane).map_or(offsets.start, |ignored| offsets.start.max(*ignored));
+        batches
+            .iter()
+            .position(|batch| batch.previous_end().max(needed_from) < batch.hole().end.min(offsets.end))
+    }
+
     /// Ends a read from `from` before the first hole that may have had a needed tombstone. If the read starts in that
     /// hole, replaces the read with a gap and returns true.
     pub fn insert_gap(
@@ -26,16 +40,12 @@ impl PurgedTombstones {
         purge_before: Offset,
         batches: &mut Vec<LaneBatch>,
     ) -> bool {
-        let needed_from = self.0.get(&lane).map_or(from, |ignored| from.max(*ignored));
-        let purged_end = |batch: &LaneBatch| batch.hole().end.min(purge_before);
-        let first_purged =
-            batches.iter().position(|batch| batch.previous_end().max(needed_from) < purged_end(batch));
-        let Some(index) = first_purged else { return false };
+        let Some(index) = self.first_needed_hole(lane, from..purge_before, batches) else { return false };
         if index > 0 {
             batches.truncate(index);
             return false;
         }
-        *batches = vec![LaneBatch::gap_before(purged_end(&batches[0]))];
+        *batches = vec![LaneBatch::gap_before(batches[0].hole().end.min(purge_before))];
         self.ignore_before(lane, purge_before);
         true
     }

@@ -173,7 +173,7 @@ impl Subscription {
             self.send(out, ResponseKind::Mark(mark)).await?;
         }
         let is_small_read = permit.bytes() <= MAX_COALESCED_READ_BYTES;
-        let lacks_tombstones = self.insert_gap_for_purged_tombstones(due_read.lane, &mut batches);
+        let lacks_tombstones = self.insert_gap_for_purged_tombstones(due_read.lane, &mut batches).await;
         let first_new_batch = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
         let reason =
             if first_new_batch.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown) {

@@ -94,17 +94,28 @@ impl KeyIndex {
 
 impl Subscription {
     /// Applies [`PurgedTombstones::insert_gap`] to a read of a latest-by-key subscription.
-    pub(super) fn insert_gap_for_purged_tombstones(
+    pub(super) async fn insert_gap_for_purged_tombstones(
         &mut self,
         lane: Lane,
         batches: &mut Vec<LaneBatch>,
     ) -> bool {
-        let Some(key_index) = &mut self.key_index else { return false };
-        let catalog = self.gateway.catalog().state();
+        let Some(KeyIndex { purged_tombstones, .. }) = &mut self.key_index else { return false };
+        let (catalog, from) = (self.gateway.catalog(), self.plan.cursor().next(lane.origin, lane.partition));
+        // The hole may come from a node that knows of a later purge than this one.
+        if let Some(due_end) = due_purge_end(&self.gateway, lane)
+            && purged_tombstones.first_needed_hole(lane, from..due_end, batches).is_some()
+            && Box::pin(catalog.read_barrier_failing_on_outage()).await.is_err()
+        {
+            return purged_tombstones.insert_gap(lane, from, due_end, batches);
+        }
+        let catalog = catalog.state();
         let Some(horizon) = catalog.compaction_horizon(lane.stream) else { return false };
-        let [from, purge_before] = [self.plan.cursor(), &horizon.purge_before]
-            .map(|cursor| cursor.next(lane.origin, lane.partition));
-        key_index.purged_tombstones.insert_gap(lane, from, purge_before, batches)
+        purged_tombstones.insert_gap(
+            lane,
+            from,
+            horizon.purge_before.next(lane.origin, lane.partition),
+            batches,
+        )
     }
 
     /// Runs the pending scan, sending keepalive marks meanwhile.
@@ -144,6 +155,15 @@ impl Subscription {
         }
         Ok(())
     }
+}
+
+/// Returns the offset before which a lane's tombstones have outlived their retention, and await their purge.
+fn due_purge_end(gateway: &Gateway, lane: Lane) -> Option<Offset> {
+    let catalog = gateway.catalog().state();
+    let purge = catalog.compaction_horizon(lane.stream)?.pending_purge.as_ref()?;
+    let age = Duration::from_millis(gateway.clock().now().0.saturating_sub(purge.reached_at.0));
+    (age >= catalog.compaction_policy(lane.stream)?.delete_retention)
+        .then(|| purge.cursor.next(lane.origin, lane.partition))
 }
 
 struct KeyScanner {

@@ -40,7 +40,7 @@ impl Seek {
         Self { lane, offset, ..Self::default() }
     }
 
-    fn may_be_in(&self, range: &RangeSummary) -> bool {
+    pub fn may_be_in(&self, range: &RangeSummary) -> bool {
         range.end > self.offset && range.max_timestamp >= self.timestamp && range.last_hlc >= self.hlc
     }
 }

@@ -219,6 +219,7 @@ impl RegionAgent {
             &self.region.0.config,
         );
         self.region.0.stop_states.add_to_heartbeat(&mut wire_heartbeat);
+        wire_heartbeat.tiering_key_id = self.region.tiering_key_id(self.region.0.identity.node);
         self.region.0.broadcast(&Word::Heartbeat(wire_heartbeat));
         self.on_event(AgentEvent::Heartbeat(heartbeat));
         self.region.expire_forwarded_publishes();

@@ -74,6 +74,8 @@ pub(crate) struct RegionInner {
     mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
+    /// The last argument of each node's [`Region::advertise_tiering_key`].
+    pub tiering_key_ids: Mutex<BTreeMap<NodeId, Option<u64>>>,
     pub past_shards: ReplicatedPastShards,
     pub saved_tails: OnceLock<meridian_storage::SavedTailStore>,
     /// For each draining node that has responded, the past shards that still need its frames.
@@ -158,6 +160,7 @@ impl Region {
             mirrored_schemas: OnceLock::new(),
             pending_forwards: PendingForwards::new(identity.boot_number),
             stop_states: StopStates::default(),
+            tiering_key_ids: Mutex::default(),
             past_shards: ReplicatedPastShards::default(),
             saved_tails: OnceLock::new(),
             shards_blocking_drains: Mutex::default(),
@@ -461,6 +464,17 @@ impl Region {
         peer_addresses
             .chain(self.0.config.kafka_address.clone().map(|address| (self.0.identity.node, address)))
             .collect()
+    }
+
+    /// Tells the other nodes the ID of this node's first master key, or `None` if it cannot use the bucket.
+    pub fn advertise_tiering_key(&self, key_id: Option<u64>) {
+        self.0.tiering_key_ids.lock().insert(self.0.identity.node, key_id);
+    }
+
+    /// Returns the ID of a node's first master key, if the node is live and can use the bucket.
+    pub fn tiering_key_id(&self, node: NodeId) -> Option<u64> {
+        let key_id = *self.0.tiering_key_ids.lock().get(&node)?;
+        key_id.filter(|_| self.is_live(node))
     }
 
     /// Returns this node's extra listeners.

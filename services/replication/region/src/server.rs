@@ -254,6 +254,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let extra_listeners = heartbeat.extra_listeners.clone();
             let link_demands = convert::link_demands_from_wire(&heartbeat);
             inner.stop_states.record_heartbeat(node, &heartbeat);
+            inner.tiering_key_ids.lock().insert(node, heartbeat.tiering_key_id);
             let heartbeat = convert::heartbeat_from_wire(&heartbeat)?;
             if heartbeat.node == node {
                 let (received_at, is_disk_full) = (Instant::now(), heartbeat.is_disk_full);

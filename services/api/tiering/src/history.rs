@@ -1,0 +1,85 @@
+//! Detects that a lane no longer continues its tier, because its origin was rolled back or its mirror was repaired.
+//!
+//! A lane that is merely shorter than its tier, or reports its events as lost, never causes a deletion.
+
+use meridian_batch::{BatchView, TransactionMarker};
+use meridian_metadata::catalog::TierLane;
+use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::tier::errors::is_tier_error;
+use meridian_types::{Lane, Offset};
+
+use crate::edit::TierEdit;
+use crate::error::TierError;
+use crate::pieces::longest_prefix;
+use crate::sources::LaneSource;
+
+/// Truncates a lane's tier where the region's replica, which ends at `lane_end`, has replaced its history. Returns whether
+/// it did.
+pub(crate) async fn truncate_if_diverged(
+    edit: &mut TierEdit<'_>,
+    lane: Lane,
+    lane_end: Offset,
+) -> Result<bool, TierError> {
+    let (context, Some(tier)) = (edit.context, edit.row().lanes.get(&lane)) else { return Ok(false) };
+    let Some(offset) = find_divergence(LaneSource::in_region(context, lane), tier, lane_end).await? else {
+        return Ok(false);
+    };
+    let pieces = edit.manifest().pieces_by_lane().remove(&lane).unwrap_or_default();
+    let kept = longest_prefix(context.access().store(), &pieces, |prefix| prefix.end <= offset).await?;
+    let events = tier.events.saturating_sub(kept.map_or(0, |kept| kept.events));
+    if events > 0 {
+        context.gateway.metrics().tier_diverged_lanes.inc();
+        tracing::warn!(
+            stream = context.stream_name(lane.stream), %lane, %offset, events,
+            "a rollback or a mirror repair has replaced tiered events; uploading the lane's new history"
+        );
+    }
+    let end = kept.map_or(tier.start.min(offset), |kept| kept.end);
+    edit.draft.truncate(lane, end);
+    Ok(true)
+}
+
+async fn find_divergence(
+    source: LaneSource<'_>,
+    tier: &TierLane,
+    lane_end: Offset,
+) -> Result<Option<Offset>, TierError> {
+    let (mut end, mut divergence) = (tier.end.min(lane_end), None);
+    // The second read steps over a hole.
+    for _ in 0..2 {
+        let Some(last) = end.0.checked_sub(1).map(Offset) else { break };
+        let batch = match source.batch_at(last).await {
+            // The offset is evicted, so the replica has nothing to compare.
+            Err(error) if is_tier_error(&error) => break,
+            result => result?,
+        };
+        let Some(batch) = batch.filter(|batch| batch.previous_end() <= last) else { break };
+        if batch.base_offset > last || batch.is_filler() {
+            end = batch.previous_end();
+            // Only a mirror repair starts an era over tiered events without reporting a loss. It has republished them.
+            let starts_era = batch.base_offset.era() > Offset(tier.end.0 - 1).era();
+            if starts_era && !reports_loss(&batch) && tier.end > source.reads.compacted_before(source.lane) {
+                divergence = Some(end);
+            }
+        } else if batch.hlc > tier.last_hlc.0 {
+            let offset = source.end_of_old_batches(Offset::ZERO..last, |hlc| hlc <= tier.last_hlc).await?;
+            // A lagging replica could have ended the search too early.
+            let is_confirmed =
+                source.batch_at(offset).await?.is_some_and(|first| first.hlc > tier.last_hlc.0);
+            return if is_confirmed { Ok(Some(offset)) } else { Err(TierError::Conflict) };
+        } else if batch.hlc < tier.last_hlc.0
+            && end == tier.end
+            && end > source.reads.compacted_before(source.lane)
+        {
+            return Err(TierError::StaleHistory(source.lane, end));
+        } else {
+            break;
+        }
+    }
+    Ok(divergence)
+}
+
+fn reports_loss(batch: &LaneBatch) -> bool {
+    let marker = BatchView::new(&batch.batch).ok().and_then(|view| TransactionMarker::from_batch(&view));
+    marker == Some(TransactionMarker::LOST_EVENTS)
+}

@@ -267,6 +267,72 @@ tests:
       - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianErasureOverdue"}', value: 1}]}
       - {expr: *firing, eval_time: 21m, exp_samples: []}
 
+  - name: MeridianBucketUnusable
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_store_usable{instance="us-1"}', values: '1 0+0x9 1'}
+      - {series: 'meridian_tier_store_usable{instance="us-2"}', values: '1+0x11'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: []}
+      - {expr: *firing, eval_time: 6m, exp_samples: [{labels: '{alertname="MeridianBucketUnusable"}', value: 1}]}
+      - {expr: *firing, eval_time: 11m, exp_samples: []}
+
+  - name: MeridianBucketErrors
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_requests_total{operation="get",instance="us-1"}', values: '0+100x30'}
+      - {series: 'meridian_tier_request_errors_total{operation="get",reason="throttled",instance="us-1"}', values: '0+10x20 200+0x9'}
+      - {series: 'meridian_tier_request_errors_total{operation="get",reason="not_found",instance="us-1"}', values: '0+50x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianBucketErrors"}', value: 1}]}
+      - {expr: *firing, eval_time: 26m, exp_samples: []}
+
+  - name: MeridianUploadsBehind
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_upload_lag_seconds{stream="orders",instance="us-1"}', values: '900+60x10 stale'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 5m, exp_samples: []}
+      - {expr: *firing, eval_time: 6m, exp_samples: [{labels: '{alertname="MeridianUploadsBehind"}', value: 1}]}
+      - {expr: *firing, eval_time: 11m, exp_samples: []}
+
+  - name: MeridianTieringFailing
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_failing_streams{stream="orders",reason="healing",instance="us-1"}', values: '1+0x35 stale'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 29m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="MeridianTieringFailing"}', value: 1}]}
+      - {expr: *firing, eval_time: 36m, exp_samples: []}
+
+  - name: MeridianObjectDamaged
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_damaged_objects{stream="orders",instance="us-1"}', values: '2+0x10 stale'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="MeridianObjectDamaged"}', value: 1}]}
+      - {expr: *firing, eval_time: 11m, exp_samples: []}
+
+  - name: MeridianBucketErasureOverdue
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_erasure_overdue_seconds{stream="users",instance="us-1"}', values: '0+60x20 stale'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianBucketErasureOverdue"}', value: 1}]}
+      - {expr: *firing, eval_time: 21m, exp_samples: []}
+
+  - name: MeridianKeyRotationStuck
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_old_keys{instance="us-1"}', values: '1+0x65 0'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 59m, exp_samples: []}
+      - {expr: *firing, eval_time: 60m, exp_samples: [{labels: '{alertname="MeridianKeyRotationStuck"}', value: 1}]}
+      - {expr: *firing, eval_time: 66m, exp_samples: []}
+
   - name: MeridianDropsEarly
     interval: 1m
     input_series:

@@ -209,6 +209,64 @@ groups:
           summary: "Log compaction of stream {{ $labels.stream }} is {{ $value | humanizeDuration }} overdue, so the values of deleted keys may still be stored"
           runbook_url: docs/operate/runbook.md#meridianerasureoverdue
 
+      - alert: MeridianBucketUnusable
+        expr: meridian_tier_store_usable == 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its region's bucket"
+          runbook_url: docs/operate/runbook.md#meridianbucketunusable
+
+      - alert: MeridianBucketErrors
+        expr: >
+          sum by (instance) (rate(meridian_tier_request_errors_total{reason!="not_found"}[5m]))
+          / sum by (instance) (rate(meridian_tier_requests_total[5m])) > 0.05
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests from {{ $labels.instance }} to its bucket fail"
+          runbook_url: docs/operate/runbook.md#meridianbucketerrors
+
+      - alert: MeridianUploadsBehind
+        expr: meridian_tier_upload_lag_seconds > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Uploads of stream {{ $labels.stream }} from {{ $labels.instance }} are {{ $value | humanizeDuration }} overdue"
+          runbook_url: docs/operate/runbook.md#meridianuploadsbehind
+
+      - alert: MeridianTieringFailing
+        expr: meridian_tier_failing_streams > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The tiering task {{ $labels.reason }} of stream {{ $labels.stream }} keeps failing on {{ $labels.instance }}"
+          runbook_url: docs/operate/runbook.md#meridiantieringfailing
+
+      - alert: MeridianObjectDamaged
+        expr: meridian_tier_damaged_objects > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot repair {{ $value }} lost or damaged object(s) of stream {{ $labels.stream }}"
+          runbook_url: docs/operate/runbook.md#meridianobjectdamaged
+
+      - alert: MeridianBucketErasureOverdue
+        expr: meridian_tier_erasure_overdue_seconds > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Deleted events of stream {{ $labels.stream }} are still in the bucket of {{ $labels.instance }}, {{ $value | humanizeDuration }} after the deadline"
+          runbook_url: docs/operate/runbook.md#meridianbucketerasureoverdue
+
+      - alert: MeridianKeyRotationStuck
+        expr: meridian_tier_old_keys > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "A rotation of tenant keys in the region of {{ $labels.instance }} has not finished within an hour"
+          runbook_url: docs/operate/runbook.md#meridiankeyrotationstuck
+
       - alert: MeridianDropsEarly
         expr: increase(meridian_dropped_early_events_total[1h]) > 0
         labels: {severity: warning}

@@ -233,6 +233,7 @@ ON_DEMAND = [
     ),
     # Nine unoptimised nodes saturate two cores, and readers then miss their deadline.
     model("ordered-3"),
+    kafka_clients("changelog", "services/api/compaction/*", "services/api/tiering/*", "services/api/reads/*"),
     kafka_clients("connect", "services/tools/import/*"),
     *map(tiering, ["capacity", "faults"]),
     simulation("mutants"),

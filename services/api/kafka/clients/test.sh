@@ -4,6 +4,7 @@
 # The one exception is python/join_workaround.py, which works around a defect in kafka-python.
 # `python` and `node` also test Confluent's serializers with the schema registry.
 # `failover` moves the homes of topics and kills a region, on its own three-region cluster. It also tests Kafka Streams and Flink jobs.
+# `changelog` restores a compacted and tiered Kafka Streams store in another region, on its own three-region cluster.
 # `drill` runs applications with `--survive region` through MERIDIAN_FAULTS (default: 9) region faults, on its own clusters.
 # `oauth` tests franz-go with access tokens that expire, on its own node.
 # `compaction` reads compacted topics with librdkafka, the Java client, franz-go, sarama, kafka-go and kafkajs, on its own node.
@@ -70,7 +71,7 @@ prepare_flink() {
 }
 streams_jars=$MERIDIAN_BUILD/streams-jars-$(cksum <java/pom.xml | cut -d ' ' -f 1)
 programs=$MERIDIAN_BUILD/failover-clients
-# has_applications PART GO_MODULE downloads the packages that `failover`, `drill` and `compaction` need.
+# has_applications PART GO_MODULE downloads the packages that `failover`, `changelog`, `drill` and `compaction` need.
 has_applications() {
     { has_java && has_python; } || return 1
     { command -v javac && command -v go; } >/dev/null || { skip "$1" 'this machine has no JDK or no Go'; return 1; }
@@ -92,6 +93,12 @@ prepare_failover() {
     compile_applications
     build_franz_go
     has_failover=yes
+}
+has_changelog=''
+prepare_changelog() {
+    has_applications changelog go || return 0
+    compile_applications
+    has_changelog=yes
 }
 has_compaction=''
 prepare_compaction() {
@@ -132,7 +139,7 @@ fi
 
 : "${MERIDIAN_BIN:?names no program}"
 wanted=("$@")
-((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover drill oauth compaction)
+((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover changelog drill oauth compaction)
 for client in "${wanted[@]}"; do
     "prepare_$client"
 done
@@ -207,6 +214,12 @@ if [[ -n "$has_failover" ]]; then
     start failover --regions us,eu,ap --processes
     echo 'Kafka clients: failover, on a three-region cluster'
     pytest --basetemp "$folder/clients" test_failover.py test_failover_applications.py test_failover_ordered.py
+    end
+fi
+if [[ -n "$has_changelog" ]]; then
+    start changelog --regions us,eu,ap --processes
+    echo 'Kafka clients: changelog, on a three-region cluster'
+    pytest --basetemp "$folder/stores" test_failover_changelog.py
     end
 fi
 if [[ -n "$has_drill" ]]; then

@@ -469,13 +469,15 @@ struct LaneRetentionRow {
     tiered: Option<TieredRangeRow>,
 }
 
-/// The part of a lane that is in the region's bucket.
+/// The parts of a lane that are in the region's bucket and on its disks.
 #[derive(Debug, Serialize)]
 struct TieredRangeRow {
     first: u64,
     last: u64,
     bytes: u64,
     missing_offsets: u64,
+    local_first: u64,
+    local_bytes: u64,
 }
 
 impl RegionRetentionReport {
@@ -512,6 +514,8 @@ impl RegionRetentionReport {
                     last: range.next.saturating_sub(1),
                     bytes: range.bytes,
                     missing_offsets: range.missing_offsets,
+                    local_first: range.local_first,
+                    local_bytes: range.local_bytes,
                 }),
             })
         };
@@ -619,6 +623,10 @@ fn render_page(row: &RegionRetentionReport, now_ms: u64) -> output::TextPage {
                 count => format!("lacks up to {}", human::format_count_with_noun(count, "offset")),
             };
             add_row("", "(bucket)", &first, &last, &human::format_bytes(range.bytes), &gaps, "");
+            let local = lane.last_offset.filter(|last| *last >= range.local_first);
+            let [first, last] = [local.and(Some(range.local_first)), local]
+                .map(|offset| offset.map_or_else(make_placeholder, human::format_count));
+            add_row("", "(disks)", &first, &last, &human::format_bytes(range.local_bytes), "", "");
         }
     }
     page

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::{Catalog, RegionRow, StreamRow, TierLane};
+use meridian_reads::extents::StoredLaneExtent;
 use meridian_types::settings::TieringPolicy;
 use meridian_types::{TenantId, listed};
 use meridian_wire::v1;
@@ -43,11 +44,13 @@ pub(crate) fn region_tier(catalog: &Catalog, stream: &StreamRow, region: &Region
     }
 }
 
-pub(crate) fn tiered_range(lane: &TierLane) -> Option<v1::TieredRange> {
+pub(crate) fn tiered_range(lane: &TierLane, extent: &StoredLaneExtent) -> Option<v1::TieredRange> {
     (!lane.is_empty()).then(|| v1::TieredRange {
         first: lane.start.0,
         next: lane.end.0,
         bytes: lane.bytes,
+        local_first: extent.local_start.0,
+        local_bytes: extent.local_bytes,
         missing_offsets: lane.gaps.iter().map(|gap| gap.end.count_since(gap.start)).sum(),
     })
 }

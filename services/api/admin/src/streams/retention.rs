@@ -359,7 +359,10 @@ impl Admin {
                     kept_from: new_start_offset.0,
                     is_held: waits_for_mirroring && !lagging_regions.is_empty(),
                     unread_by: lagging_regions,
-                    tiered: state.tiers().lane(extent.lane, region).and_then(tiered_range),
+                    tiered: state
+                        .tiers()
+                        .lane(extent.lane, region)
+                        .and_then(|tier| tiered_range(tier, &extent)),
                 }
             },
         );

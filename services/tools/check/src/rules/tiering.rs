@@ -89,7 +89,7 @@ fn check_bucket(bucket: &RegionBucket, now_ms: u64) -> Vec<Finding> {
 
 fn check_node(report: &NodeReport, region_has_bucket: bool) -> Vec<Finding> {
     let (metrics, mut findings) = (&report.response.metrics, Vec::new());
-    if region_has_bucket && report.settings.as_ref().is_some_and(|settings| settings.tiering.is_none()) {
+    if region_has_bucket && report.settings.as_ref().is_some_and(|settings| settings.tiering.url.is_none()) {
         let message = "node.toml names no bucket, although the region uses one";
         findings.push(fault(
             Problem,

@@ -35,7 +35,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use meridian_admin::admin::Admin;
 use meridian_batch::OptionalBatchStageTracer;
-use meridian_compaction::{CompactionMonitor, run_compactor, run_horizon_coordinator};
+use meridian_compaction::{CompactionMonitor, KeyTableBudget, run_compactor, run_horizon_coordinator};
 use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::{CatalogHandle, DiskProgress};
 use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
@@ -360,9 +360,10 @@ async fn serve_shards(
     tasks.spawn(stats.clone().run_sampler());
     let compaction = late_services.compaction.get_or_init(|| CompactionMonitor::new(admin.gateway().clone()));
     let check_interval = node.config.storage.retention_check_every.get();
-    tasks.spawn(compaction.clone().run(check_interval));
+    tasks.spawn(compaction.clone().run(check_interval, node.config.storage.dropped_leaves_within.get()));
     tasks.spawn(run_horizon_coordinator(compaction.clone(), check_interval));
-    tasks.spawn(run_compactor(admin.gateway().clone()));
+    let key_table = KeyTableBudget::new(node.config.limits.internal.key_table_bytes as usize);
+    tasks.spawn(run_compactor(admin.gateway().clone(), key_table.clone()));
     if node.config.tiering.url.is_some() {
         let reads = admin.reads().clone();
         let is_bucket_verified = move || reads.tier().is_some_and(|tier| tier.is_claim_verified());
@@ -370,6 +371,7 @@ async fn serve_shards(
         tasks.spawn(meridian_tiering::run_tiering(
             admin.gateway().clone(),
             tiering::tiering_settings(&node.config),
+            key_table,
         ));
     }
     let (config, metrics) = (node.config.clone(), node.metrics.clone());

@@ -230,14 +230,12 @@ impl Table<'_> {
         Ok(Some(survivors.clone()))
     }
 
-    /// Searches the nodes' files for values that no reader receives. Log compaction keeps excluded commits, and the
-    /// unconfirmed writes that a forced move quarantines under `--survive region`.
+    /// Searches the nodes' files for values that no reader receives. An excluded commit must stay recoverable.
     fn check_files(&self, survivors: &BTreeSet<usize>) -> Result<(), Violation> {
         let history = self.history();
         let may_stay = |number: usize| {
             survivors.contains(&number)
                 || (history.may_have_late_events && history.writes[number].writer == PRODUCER)
-                || (self.context.cluster.plan.survives && !history.writes[number].precedes_forced_moves)
         };
         let mut has_found_value = false;
         for node in self.nodes() {

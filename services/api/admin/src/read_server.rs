@@ -9,7 +9,7 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::{Stream, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use meridian_groups::peer_requests::handle_peer_group_request;
 use meridian_reads::log_ends::{local_applied_ends, local_stored_ends};
 use meridian_region::Region;
@@ -39,6 +39,7 @@ use meridian_reads::receipt_exchange::send_receipts;
 use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
 use meridian_reads::seals::handle_seal_lanes;
 use meridian_reads::shard_copies::local_shard_copies;
+use meridian_reads::stale_values::{is_lane_stale, is_replica_of, wait_for_purge};
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_reads::tier::bucket_wait::unless_waiting_for_bucket;
 use meridian_reads::tier::errors::loading_error;
@@ -295,19 +296,33 @@ impl v1::read_service_server::ReadService for ReadServer {
     ) -> Result<Response<Self::ReadLaneStream>, Status> {
         let (_, extensions, request) = request.into_parts();
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let includes_stale_values = request.includes_stale_values;
+        if includes_stale_values
+            && !is_replica_of(admin.reads(), Lane::try_from(&request.lane.unwrap_or_default())?)
+        {
+            let empty = v1::ReadLaneResponse { end: Some(0), ..Default::default() };
+            return Ok(Response::new(futures::stream::iter([Ok(empty)]).boxed()));
+        }
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
+        if request.purge_generation > 0 {
+            wait_for_purge(admin.reads(), lane, request.purge_generation).await?;
+        }
+        let is_stale = includes_stale_values && is_lane_stale(admin.reads(), lane).await?;
         let budget = self.peer_read_budget(node);
         let max_bytes = request.max_bytes.min(admin.gateway().config().subscriber_buffer_bytes as u64).max(1);
         let limit_bytes = usize::try_from(max_bytes.min(budget.capacity_bytes())).unwrap_or(usize::MAX);
         let start_offset = Offset(request.from);
-        let read_batches = || admin.reads().read_local(lane, start_offset, limit_bytes);
+        let read_batches = || match includes_stale_values {
+            true => admin.reads().read_stored(lane, start_offset, limit_bytes).left_future(),
+            false => admin.reads().read_local(lane, start_offset, limit_bytes).right_future(),
+        };
         let (batches, end, permit) =
             unless_loading(pin!(read_with_permit(&budget, limit_bytes, read_batches))).await?;
         // Check after the read, which may have waited for memory while the node's region left the stream.
         check_may_read_stream(&admin, node, lane.stream)?;
         let term = domain_term(&admin.catalog().state(), lane.stream);
         let barrier_partitions = admin.reads().barrier_counts().get(lane.stream);
-        let responses = build_read_responses(batches, end, term, barrier_partitions, permit);
+        let responses = build_read_responses(batches, end, term, barrier_partitions, is_stale, permit);
         Ok(Response::new(futures::stream::iter(responses).boxed()))
     }
 
@@ -617,6 +632,7 @@ fn build_read_responses(
     end: Offset,
     term: u64,
     barrier_partitions: u32,
+    is_stale: bool,
     permit: BytePermit,
 ) -> impl Iterator<Item = Result<v1::ReadLaneResponse, Status>> + Send {
     let batches = batches.into_iter().map(|batch| v1::ReadLaneResponse {
@@ -628,6 +644,7 @@ fn build_read_responses(
         end: None,
         domain_term: 0,
         barrier_partitions: 0,
+        is_stale: false,
         fate: transaction_status_to_wire(batch.transaction_status).into(),
     });
     let final_response = std::iter::once_with(move || {
@@ -636,6 +653,7 @@ fn build_read_responses(
             end: Some(end.0),
             domain_term: term,
             barrier_partitions,
+            is_stale,
             ..v1::ReadLaneResponse::default()
         }
     });

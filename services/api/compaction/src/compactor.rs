@@ -8,6 +8,7 @@ use meridian_reads::residency::stores_stream;
 use meridian_types::StreamId;
 use tokio::time::{Instant, sleep};
 
+use crate::key_table::KeyTableBudget;
 use crate::pass::compact_stream;
 
 const HORIZON_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +29,7 @@ struct LastAttempt {
 }
 
 /// Applies the catalog's horizons to this node's lanes. Never returns.
-pub async fn run_compactor(gateway: Gateway) {
+pub async fn run_compactor(gateway: Gateway, key_table: KeyTableBudget) {
     let mut attempts: BTreeMap<StreamId, LastAttempt> = BTreeMap::new();
     loop {
         sleep(HORIZON_POLL_INTERVAL).await;
@@ -39,7 +40,14 @@ pub async fn run_compactor(gateway: Gateway) {
         attempts.retain(|stream, _| streams.binary_search(stream).is_ok());
         let recheck_interval = MIN_RECHECK_INTERVAL.max(RECHECK_INTERVAL_PER_STREAM * streams.len() as u32);
         for stream in streams {
-            compact_if_due(&gateway, stream, attempts.entry(stream).or_default(), recheck_interval).await;
+            compact_if_due(
+                &gateway,
+                &key_table,
+                stream,
+                attempts.entry(stream).or_default(),
+                recheck_interval,
+            )
+            .await;
         }
         let failing_count = attempts.values().filter(|attempt| attempt.consecutive_failures > 0).count();
         gateway.metrics().log_compaction_failing_streams.set(failing_count as i64);
@@ -59,6 +67,7 @@ fn local_streams_with_horizon(gateway: &Gateway) -> Vec<StreamId> {
 
 async fn compact_if_due(
     gateway: &Gateway,
+    key_table: &KeyTableBudget,
     stream: StreamId,
     last: &mut LastAttempt,
     recheck_interval: Duration,
@@ -71,7 +80,7 @@ async fn compact_if_due(
     if !has_new_work && last.next_attempt_at.is_some_and(|due_at| started_at < due_at) {
         return;
     }
-    let delay = match compact_stream(gateway, horizon).await {
+    let delay = match compact_stream(gateway, key_table, horizon).await {
         Ok(()) => {
             (last.generation, last.consecutive_failures) = (horizon.generation, 0);
             recheck_interval

@@ -4,12 +4,24 @@
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use meridian_types::Offset;
 use meridian_types::merge::Rank;
+use tokio::sync::Mutex;
 
 /// Entries are merged whenever their number has doubled, but not before there are this many.
 const MIN_ENTRIES_PER_MERGE: usize = 4096;
+
+/// The memory for a node's key table. The scans for its volume and for its bucket take turns. Cheap to clone.
+#[derive(Clone)]
+pub struct KeyTableBudget(pub(crate) Arc<Mutex<usize>>);
+
+impl KeyTableBudget {
+    pub fn new(bytes: usize) -> Self {
+        Self(Arc::new(Mutex::new(bytes)))
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EntryKind {

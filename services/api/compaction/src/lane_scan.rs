@@ -9,14 +9,14 @@ use meridian_batch::{
 };
 use meridian_gateway::Gateway;
 use meridian_gateway::late_events::resolve_late_batches;
+use meridian_metadata::catalog::CompactionHorizon;
 use meridian_reads::excluded_commits::excluded_producer;
 use meridian_reads::gap_search::ReadMode;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::lane_reader::{LaneReader, RemoteRangesCache};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::read_source::ReadSource;
-use meridian_reads::reads::ReadRouter;
-use meridian_reads::residency::stores_stream;
+use meridian_reads::residency::other_nodes_of_stream;
 use meridian_reads::visibility::quarantine_end;
 use meridian_sequencer::Ranker;
 use meridian_storage::index::TransactionStatus;
@@ -24,13 +24,12 @@ use meridian_transport::byte_budget::ByteBudget;
 use meridian_types::merge::Rank;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::settings::CleanupPolicy;
-use meridian_types::{Hlc, Lane, NodeId, Offset, RegionId, StreamId};
+use meridian_types::{Hlc, Lane, NodeId, Offset, Timestamp};
 
+use crate::key_table::KeyTableBudget;
 use crate::pass_error::{PassError, with_read_timeout};
 use crate::selection::{LaneHorizon, ScannedEvent, Selection, Selector};
 
-/// With about two bytes for each surviving offset, a pass over 20 million keys stays within 256 MiB.
-pub(crate) const MAX_KEY_TABLE_BYTES: usize = 160 << 20;
 pub(crate) const BYTES_PER_READ: usize = 1 << 20;
 const LATE_FILTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -47,11 +46,12 @@ enum Treatment {
 /// Selects the survivors of the local lanes. A lane is read from its node in `references`, or else from this region.
 pub(crate) async fn select_survivors(
     gateway: &Gateway,
-    stream: StreamId,
+    key_table: &KeyTableBudget,
+    stream: &CompactionHorizon,
     horizons: Vec<LaneHorizon>,
     references: &BTreeMap<Lane, NodeId>,
 ) -> Result<Selection, PassError> {
-    let order = with_read_timeout(gateway.sequencer().order_of(stream)).await?;
+    let order = with_read_timeout(gateway.sequencer().order_of(stream.compact_before.stream)).await?;
     for &LaneHorizon { lane, compact_before, .. } in &horizons {
         if order.as_ref().is_some_and(|order| order.ordered_end(lane.origin, lane.partition) < compact_before)
         {
@@ -59,10 +59,12 @@ pub(crate) async fn select_survivors(
         }
     }
     let has_order = order.is_some();
-    let mut selector = Selector::new(horizons, has_order, MAX_KEY_TABLE_BYTES);
+    let table_bytes = key_table.0.lock().await;
+    let mut selector = Selector::new(horizons, has_order, *table_bytes);
     let mut scanner = LaneScanner {
         gateway,
         has_order,
+        newest_purged_time: stream.newest_purged_time,
         ranker: Ranker::new(order),
         remote_ranges: RemoteRangesCache::default(),
     };
@@ -84,6 +86,7 @@ pub(crate) async fn select_survivors(
 struct LaneScanner<'a> {
     gateway: &'a Gateway,
     has_order: bool,
+    newest_purged_time: Timestamp,
     ranker: Ranker,
     remote_ranges: RemoteRangesCache,
 }
@@ -123,6 +126,9 @@ impl LaneScanner<'_> {
             let mut parts = Vec::with_capacity(batches.len());
             for batch in batches.into_iter().take_while(|batch| batch.previous_end() < horizon.compact_before)
             {
+                if Hlc(batch.hlc).time() > self.newest_purged_time && !batch.is_filler() {
+                    selector.end_purge_at(lane_index, batch.base_offset);
+                }
                 self.classify(horizon, batch, &mut parts).await?;
             }
             let added = run_blocking(move || {
@@ -167,11 +173,15 @@ impl LaneScanner<'_> {
             false => Rank::from(Hlc(batch.hlc)),
         };
         let catalog = gateway.catalog().state();
-        if quarantine_end(&catalog, lane, offset).is_some()
-            || excluded_producer(&catalog, lane, &batch).is_some()
-        {
-            let hidden = LaneBatch { transaction_status: TransactionStatus::Aborted, ..batch };
-            parts.push((hidden, rank, Treatment::LeaveUntouched));
+        let is_quarantined = quarantine_end(&catalog, lane, offset).is_some();
+        if is_quarantined || excluded_producer(&catalog, lane, &batch).is_some() {
+            // An excluded commit was acknowledged, and must stay recoverable. A quarantined write never was.
+            let treatment = if is_quarantined { Treatment::Compact } else { Treatment::LeaveUntouched };
+            parts.push((
+                LaneBatch { transaction_status: TransactionStatus::Aborted, ..batch },
+                rank,
+                treatment,
+            ));
             return Ok(());
         }
         let treatment = match batch.transaction_status {
@@ -209,19 +219,6 @@ impl LaneScanner<'_> {
         parts.extend(runs.into_iter().map(|run| (run, rank, treatment)));
         Ok(())
     }
-}
-
-/// Returns the other nodes of a stream's regions, grouped by region, with this region first.
-pub(crate) fn other_nodes_of_stream(reads: &ReadRouter, stream: StreamId) -> Vec<(RegionId, NodeId)> {
-    let (catalog, local_region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
-    let mut nodes: Vec<_> = catalog.nodes().map(|node| (node.region, node.id)).collect();
-    nodes.retain(|&(region, node)| {
-        node != reads.local_node().node
-            && catalog.region(region).is_some_and(|region| !region.is_removed())
-            && catalog.stream(stream).is_some_and(|row| stores_stream(&catalog, region, row))
-    });
-    nodes.sort_by_key(|&(region, _)| (region != local_region, region));
-    nodes
 }
 
 pub(crate) fn decode(batch: LaneBatch) -> Result<BatchRecordIter, BatchError> {
@@ -274,7 +271,6 @@ fn add_batch(
 #[cfg(test)]
 mod tests {
     use meridian_batch::{BatchBuilder, Codec, Event, mark_possibly_superseded};
-    use meridian_types::Timestamp;
 
     use super::*;
 
@@ -292,7 +288,7 @@ mod tests {
             purge_before: Offset(0),
             is_local: true,
         };
-        let mut selector = Selector::new(vec![horizon], false, MAX_KEY_TABLE_BYTES);
+        let mut selector = Selector::new(vec![horizon], false, 1 << 20);
         for (offset, batch, transaction_status, treatment) in [
             (1, value.clone(), committed, Treatment::Compact),
             (3, value.clone(), committed, Treatment::Compact),

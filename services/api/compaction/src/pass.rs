@@ -12,14 +12,16 @@ use meridian_types::Offset;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_wire::ApiError;
 
+use crate::key_table::KeyTableBudget;
 use crate::lane_scan::select_survivors;
 use crate::pass_error::PassError;
 use crate::reference::{
-    LocalLane, find_references, has_history_of_region, keep_local_tombstones, without_lost_events,
+    LocalLane, find_references, has_history_of_region, keep_local_tombstones, remove_diverged_events,
+    without_lost_events,
 };
 use crate::selection::LaneHorizon;
 
-fn lane_horizons(horizon: &CompactionHorizon) -> impl Iterator<Item = LaneHorizon> {
+pub(crate) fn lane_horizons(horizon: &CompactionHorizon) -> impl Iterator<Item = LaneHorizon> {
     let lanes = horizon
         .compact_before
         .lanes()
@@ -47,6 +49,7 @@ fn prepare_local_lanes(reader: &LogReader, stream: &CompactionHorizon) -> Result
             horizon,
             shard: state.shard,
             end,
+            has_frames: state.start_offset < end,
             is_finished: progress.has_reached(stream.generation, end),
             is_stale: !progress.has_reached(stream.purge_generation, purge_end)
                 && reader.first_stored_offset(horizon.lane, &state)? < purge_end,
@@ -57,7 +60,11 @@ fn prepare_local_lanes(reader: &LogReader, stream: &CompactionHorizon) -> Result
 }
 
 /// Compacts the local lanes that have not reached the horizon, if there are any.
-pub(crate) async fn compact_stream(gateway: &Gateway, horizon: &CompactionHorizon) -> Result<(), PassError> {
+pub(crate) async fn compact_stream(
+    gateway: &Gateway,
+    key_table: &KeyTableBudget,
+    horizon: &CompactionHorizon,
+) -> Result<(), PassError> {
     if lanes_of_next_pass(gateway, horizon).await?.is_empty() {
         return Ok(());
     }
@@ -66,7 +73,7 @@ pub(crate) async fn compact_stream(gateway: &Gateway, horizon: &CompactionHorizo
     for _ in 0..2 {
         let lanes = lanes_of_next_pass(gateway, &horizon).await?;
         if !lanes.is_empty() {
-            Box::pin(run_pass(gateway, &horizon, lanes)).await?;
+            Box::pin(run_pass(gateway, key_table, &horizon, lanes)).await?;
         }
     }
     Ok(())
@@ -86,13 +93,14 @@ async fn lanes_of_next_pass(
 
 async fn run_pass(
     gateway: &Gateway,
+    key_table: &KeyTableBudget,
     horizon: &CompactionHorizon,
     lanes: Vec<LocalLane>,
 ) -> Result<(), PassError> {
     let (reads, is_stale) = (gateway.reads(), lanes.iter().any(|local| local.is_stale));
     let mut targets = Vec::new();
     for local in &lanes {
-        if can_compact(reads, local).await? {
+        if can_compact(reads, local).await? && local.has_frames {
             targets.push(*local);
         }
     }
@@ -105,8 +113,12 @@ async fn run_pass(
         ..lane
     });
     let horizons: Vec<_> = horizons.collect();
-    let mut selection =
-        select_survivors(gateway, horizon.compact_before.stream, horizons, &references).await?;
+    let mut selection = select_survivors(gateway, key_table, horizon, horizons, &references).await?;
+    for local in targets.iter().filter(|local| is_former_replica(reads, local)) {
+        if let Some(compaction) = selection.lanes.iter_mut().find(|other| other.lane == local.horizon.lane) {
+            Box::pin(remove_diverged_events(reads, local, compaction)).await?;
+        }
+    }
     if !references.is_empty() {
         // A reference has purged tombstones that this node needs until the values before them are gone.
         let (mut first_step, mut has_untouched_events) = (selection.lanes.clone(), false);
@@ -137,20 +149,26 @@ async fn run_pass(
     if selection.has_deferred_tombstones { Err(PassError::DeferredTombstones) } else { Ok(()) }
 }
 
-/// Returns whether the region's reads describe a local lane. Fails while a current replica is not ready.
-async fn can_compact(reads: &ReadRouter, local: &LocalLane) -> Result<bool, PassError> {
-    let (lane, node) = (local.horizon.lane, reads.local_node().node);
-    let is_former_replica = reads
+fn is_former_replica(reads: &ReadRouter, local: &LocalLane) -> bool {
+    let node = reads.local_node().node;
+    reads
         .region()
         .placement()
         .shard(local.shard)
-        .is_some_and(|row| !row.members.contains(&node) && row.learner != Some(node));
-    if is_former_replica {
-        let is_same = has_history_of_region(reads, local).await?;
-        if !is_same {
-            tracing::warn!(%lane, "log compaction skips a former replica that has diverged; replace the node to erase its events");
+        .is_some_and(|row| !row.members.contains(&node) && row.learner != Some(node))
+}
+
+/// Returns whether the region's reads decide a local lane's survivors. Fails while a current replica is not ready.
+async fn can_compact(reads: &ReadRouter, local: &LocalLane) -> Result<bool, PassError> {
+    let lane = local.horizon.lane;
+    if is_former_replica(reads, local) {
+        // A new era follows a repair or a restore, which has published the diverged events again or given them up.
+        if local.end.era() < local.horizon.compact_before.era() || has_history_of_region(reads, local).await?
+        {
+            return Ok(true);
         }
-        Ok(is_same)
+        tracing::warn!(%lane, "log compaction skips a former replica that may have the only copy of diverged events; replace the node to erase them");
+        Ok(false)
     } else if !reads.region().serves_reads(local.shard) {
         Err(PassError::NotServing(lane))
     } else if local.end < local.horizon.compact_before {

@@ -12,7 +12,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reason why a pass must be repeated later.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum PassError {
+pub enum PassError {
     #[error("lane {0} ends at offset {1}, before the horizon; waiting for its replica to catch up")]
     ShortLane(Lane, Offset),
     #[error("this node's replica of lane {0} serves no reads; waiting for it to catch up or be repaired")]
@@ -27,6 +27,10 @@ pub(crate) enum PassError {
     NodeNeeded(NodeId, Lane),
     #[error("node {0} has different events in lane {1}; if this persists, run `meridian shard repair`")]
     OtherHistory(NodeId, Lane),
+    #[error(
+        "the bucket and the replicas have different events in lane {0}; if this persists, run `meridian verify`"
+    )]
+    OtherTierHistory(Lane),
     #[error("expired tombstones are waiting for the values before them to be removed")]
     DeferredTombstones,
     #[error("cannot read the stream: {0}")]

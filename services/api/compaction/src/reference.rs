@@ -12,6 +12,7 @@ use meridian_reads::compaction_progress::LaneProgress;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::reads::ReadRouter;
+use meridian_reads::residency::other_nodes_of_stream;
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_shard::LaneCompaction;
 use meridian_storage::index::TransactionStatus;
@@ -19,7 +20,7 @@ use meridian_types::{Cursor, Lane, NodeId, Offset, ShardId};
 
 use crate::horizon::decision::NodeReport;
 use crate::horizon::peers::read_remote_reports;
-use crate::lane_scan::{BYTES_PER_READ, decode, other_nodes_of_stream};
+use crate::lane_scan::{BYTES_PER_READ, decode};
 use crate::pass_error::{PassError, with_read_timeout};
 use crate::selection::LaneHorizon;
 
@@ -30,6 +31,8 @@ pub(crate) struct LocalLane {
     pub shard: ShardId,
     /// The horizon's offset, or the lane's end if that is lower. Frames that arrive later need another pass.
     pub end: Offset,
+    /// False if everything before `end` is evicted or deleted.
+    pub has_frames: bool,
     pub is_finished: bool,
     /// Whether the lane may have values whose tombstones other nodes have already purged.
     pub is_stale: bool,
@@ -70,6 +73,7 @@ pub(crate) async fn without_lost_events(
 }
 
 /// Returns the reference of each stale lane. A lane has none only if every node has responded, and none is up to date.
+/// Its reads then show the holes of all replicas, which must therefore have the same history.
 pub(crate) async fn find_references(
     gateway: &Gateway,
     horizon: &CompactionHorizon,
@@ -91,15 +95,16 @@ pub(crate) async fn find_references(
                 }
                 .has_reached(horizon.purge_generation, local.horizon.purge_before)
             });
-            if !is_up_to_date || !report.replicas.contains_key(&local.shard) {
+            if !report.replicas.get(&local.shard).is_some_and(|replica| is_up_to_date || replica.serves_reads)
+            {
                 continue;
             }
-            match is_usable_reference(reads, *node, local.horizon.lane, local.horizon.compact_before).await {
-                Ok(true) => {
+            match is_usable_reference(reads, *node, local).await {
+                Ok(true) if is_up_to_date => {
                     references.insert(lane, *node);
                     continue 'lanes;
                 }
-                Ok(false) => {}
+                Ok(_) => {}
                 Err(error) => result = Err(error),
             }
         }
@@ -110,15 +115,13 @@ pub(crate) async fn find_references(
 
 /// Compares the last frame before the horizon, which log compaction always keeps, with the one that this node reads. The
 /// same frame implies the same history before it. Returns `false` if either side has deleted that frame.
-async fn is_usable_reference(
-    reads: &ReadRouter,
-    node: NodeId,
-    lane: Lane,
-    compact_before: Offset,
-) -> Result<bool, PassError> {
-    let offset = Offset(compact_before.0 - 1);
-    let (local, _) = with_read_timeout(read_lane_in_region(reads, lane, offset, 1)).await?;
-    let (remote, _) = with_read_timeout(reads.peers().read_lane(node, lane, offset, 1)).await?;
+async fn is_usable_reference(reads: &ReadRouter, node: NodeId, local: &LocalLane) -> Result<bool, PassError> {
+    let (lane, offset) = (local.horizon.lane, Offset(local.horizon.compact_before.0 - 1));
+    let (local, _) = match reads.region().serves_reads(local.shard) {
+        true => with_read_timeout(reads.read_stored(lane, offset, 1)).await?,
+        false => with_read_timeout(read_lane_in_region(reads, lane, offset, 1)).await?,
+    };
+    let (remote, _) = with_read_timeout(reads.peers().read_stored_lane(node, lane, offset, 1)).await?;
     match (local.first(), remote.first()) {
         (None, _) => Err(PassError::ShortLane(lane, offset)),
         (_, None) => Err(PassError::NodeNeeded(node, lane)),
@@ -128,18 +131,62 @@ async fn is_usable_reference(
     }
 }
 
-/// Whether the last frame of a former replica fits the lane that its region serves. If the region has removed that frame,
-/// only the order of their HLCs can be checked.
+/// Whether the last frame of a former replica fits the lane that its region serves.
 pub(crate) async fn has_history_of_region(reads: &ReadRouter, local: &LocalLane) -> Result<bool, PassError> {
     let (lane, offset, reader) =
         (local.horizon.lane, Offset(local.end.0.saturating_sub(1)), reads.shard_host().reader());
     let Some(header) = run_blocking(move || reader.header_at_offset(lane, offset)).await? else {
         return Ok(true);
     };
+    fits_region(reads, lane, offset, header.event_hlc().0).await
+}
+
+/// Whether an event fits the lane that the region serves. If the region has removed it, only the order of their HLCs can
+/// be checked.
+pub(crate) async fn fits_region(
+    reads: &ReadRouter,
+    lane: Lane,
+    offset: Offset,
+    hlc: u64,
+) -> Result<bool, PassError> {
     let (batches, _) = with_read_timeout(read_lane_in_region(reads, lane, offset, 1)).await?;
-    let (served, hlc) = (batches.first().ok_or(PassError::ShortLane(lane, offset))?, header.event_hlc().0);
+    let served = batches.first().ok_or(PassError::ShortLane(lane, offset))?;
     let is_removed = served.base_offset > offset || served.is_filler();
     Ok(served.event_count == 0 || served.hlc == hlc || (is_removed && served.hlc > hlc))
+}
+
+/// Removes from a former replica's survivors the offsets at which it has other events than its region.
+pub(crate) async fn remove_diverged_events(
+    reads: &ReadRouter,
+    local: &LocalLane,
+    compaction: &mut LaneCompaction,
+) -> Result<(), PassError> {
+    let (lane, mut next) = (compaction.lane, Offset::ZERO);
+    while next < local.end && local.end.era() < compaction.before.era() {
+        let (served, _) = with_read_timeout(read_lane_in_region(reads, lane, next, BYTES_PER_READ)).await?;
+        next = served
+            .last()
+            .map(LaneBatch::next_offset)
+            .filter(|end| *end > next)
+            .ok_or(PassError::ShortLane(lane, next))?;
+        let reader = reads.shard_host().reader();
+        let find_divergence = move || {
+            for batch in served.iter().filter(|batch| batch.event_count > 0 && !batch.is_filler()) {
+                if reader
+                    .header_at_offset(lane, batch.base_offset)?
+                    .is_some_and(|header| header.event_hlc().0 != batch.hlc)
+                {
+                    return Ok(Some(batch.base_offset));
+                }
+            }
+            Ok(None)
+        };
+        if let Some(offset) = run_blocking(find_divergence).await? {
+            compaction.survivors.remove_range(offset.0..);
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Adds the tombstones and markers on this node's disk to the survivors. Returns whether the disk also has committed events
@@ -150,7 +197,7 @@ pub(crate) async fn keep_local_tombstones(
 ) -> Result<bool, PassError> {
     let (lane, mut next, mut has_untouched_events) = (compaction.lane, Offset::ZERO, false);
     while next < compaction.before {
-        let (mut batches, _) = with_read_timeout(reads.read_local(lane, next, BYTES_PER_READ)).await?;
+        let (mut batches, _) = with_read_timeout(reads.read_volume(lane, next, BYTES_PER_READ)).await?;
         let Some(end) = batches.last().map(LaneBatch::next_offset).filter(|end| *end > next) else { break };
         batches.retain(|batch| {
             batch.event_count > 0

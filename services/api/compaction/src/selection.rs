@@ -28,7 +28,7 @@ pub(crate) struct LaneHorizon {
     pub lane: Lane,
     pub compact_before: Offset,
     pub purge_before: Offset,
-    /// Whether this node stores the lane, and so needs its survivors.
+    /// Whether the pass compacts the lane, and so needs its survivors.
     pub is_local: bool,
 }
 
@@ -130,6 +130,12 @@ impl Selector {
             lane.skip_to(offsets.start);
             lane.covered_end = lane.covered_end.max(offsets.end);
         }
+    }
+
+    /// Keeps the lane's tombstones and markers from `offset` on.
+    pub fn end_purge_at(&mut self, lane_index: usize, offset: Offset) {
+        let horizon = &mut self.lanes[lane_index].horizon;
+        horizon.purge_before = horizon.purge_before.min(offset);
     }
 
     pub fn add_event(&mut self, lane_index: usize, event: ScannedEvent<'_>) {

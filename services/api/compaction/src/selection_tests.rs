@@ -208,3 +208,16 @@ fn full_table_needs_few_scans() {
     assert_eq!(scan_count, 7);
     assert!(selector.into_selection().lanes[0].survivors.iter().eq(key_count..2 * key_count));
 }
+
+#[test]
+fn tombstone_that_is_newer_than_the_purge_survives() {
+    let mut selector = Selector::new(vec![lane_horizon(0, 2, 2)], false, 1 << 20);
+    selector.cover(0, Offset(0)..Offset(2));
+    selector.end_purge_at(0, Offset(1));
+    for (offset, key) in [(0, "old"), (1, "new")] {
+        let (offset, rank, key) = (Offset(offset), Rank::default(), Some(key.as_bytes()));
+        selector.add_event(0, ScannedEvent { offset, rank, key, is_tombstone: true, is_uncertain: false });
+    }
+    selector.finish_scan();
+    assert_eq!(Vec::from_iter(selector.into_selection().lanes.remove(0).survivors), [1]);
+}

@@ -173,7 +173,10 @@ async fn resolve_late_batch(
         return Ok(Some(vec![batch]));
     }
     let filter = if is_compacted || is_idempotent {
-        gateway.late_filters().get(gateway.reads(), home, lane, base_offset, is_compacted).await
+        gateway
+            .late_filters()
+            .get(gateway.reads(), home, lane, base_offset..batch.next_offset(), is_compacted)
+            .await
     } else {
         Some(Arc::default())
     };

@@ -1,7 +1,30 @@
 //! Records how far this node has applied a stream's log compaction horizon to a lane.
 
+use meridian_metadata::catalog::Catalog;
 use meridian_shard::{LogReader, ReadError};
-use meridian_types::{Lane, Offset};
+use meridian_types::home::ORDER_PARTITION;
+use meridian_types::{Lane, Offset, Timestamp};
+
+/// One lane's part of its stream's last purge of tombstones.
+#[derive(Clone, Copy, Debug)]
+pub struct LanePurge {
+    pub generation: u64,
+    pub before: Offset,
+    pub newest_event_time: Timestamp,
+}
+
+impl LanePurge {
+    /// Returns `None` unless the purge covers `offset`.
+    pub fn covering(catalog: &Catalog, lane: Lane, offset: Offset) -> Option<Self> {
+        let horizon = catalog.compaction_horizon(lane.stream)?;
+        let before = horizon.purge_before.next(lane.origin, lane.partition);
+        (offset < before && lane.partition != ORDER_PARTITION).then_some(Self {
+            generation: horizon.purge_generation,
+            before,
+            newest_event_time: horizon.newest_purged_time,
+        })
+    }
+}
 
 /// The last horizon that this node has applied to a lane. The default means none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! A compacted frame becomes dense batches that share its HLC, with holes between them. If the frame ends in a hole, a
 //! filler takes its last offset, so that every read advances and no reader sees a sparse batch.
 
-use meridian_batch::{BatchError, BatchView, DenseRuns, TransactionMarker};
+use meridian_batch::{BatchError, BatchView, DenseRuns, TransactionMarker, retain_records};
 use meridian_metadata::catalog::Catalog;
 use meridian_storage::Frame;
 use meridian_storage::index::TransactionStatus;
@@ -62,6 +62,21 @@ pub(crate) fn expand_batches(
     Ok(expansion.batches)
 }
 
+/// Returns what a reader at `from` receives once log compaction has left only the events that pass `keep`. The batch must
+/// not be a marker, and those events must be committed.
+///
+/// # Errors
+/// The batch is damaged.
+pub fn retain_events(
+    batch: &LaneBatch,
+    from: Offset,
+    keep: impl FnMut(Offset) -> bool,
+) -> Result<Vec<LaneBatch>, BatchError> {
+    let transaction_status = TransactionStatus::Committed;
+    let sparse = LaneBatch { batch: retain_records(&batch.batch, keep)?, transaction_status, ..*batch };
+    expand_batches(vec![(sparse, true)], from, usize::MAX).map_err(|(_, error)| error)
+}
+
 /// Collects batches up to a size limit. Its methods return false if a batch did not fit.
 struct Expansion {
     batches: Vec<LaneBatch>,
@@ -106,7 +121,7 @@ impl Expansion {
 
 #[cfg(test)]
 mod tests {
-    use meridian_batch::{BatchBuilder, Codec, Event, retain_records, with_offset_and_epoch};
+    use meridian_batch::{BatchBuilder, Codec, Event, with_offset_and_epoch};
 
     use super::*;
 

@@ -13,10 +13,12 @@ use meridian_types::{Lane, LogEpoch, Offset, ProducerId, ShardId, StreamId, Time
 use meridian_wire::ApiError;
 
 pub use crate::blocking::run_blocking;
+use crate::compaction_progress::LanePurge;
 use crate::extents::StoredLaneExtent;
 use crate::lane_read::{LaneBatch, damaged_batch_error, is_complete, is_gap_marker};
 use crate::local_batches::{abort_quarantined_batches, clip_before, expand_batches, stored_batch};
 use crate::reads::ReadRouter;
+use crate::stale_values::read_without_stale_values;
 use crate::tier::extents::extend_extents;
 use crate::tier::read::{complete_read, has_bucket};
 use crate::visibility::{ReadLimit, lane_visibility};
@@ -94,6 +96,20 @@ impl ReadRouter {
         from: Offset,
         limit: usize,
     ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
+        let purge = LanePurge::covering(&self.catalog().state(), lane, from);
+        match purge {
+            Some(purge) => read_without_stale_values(self, purge, lane, from, limit).boxed().await,
+            None => self.read_stored(lane, from, limit).await,
+        }
+    }
+
+    /// Like [`Self::read_local`], but includes [stale values](crate::stale_values).
+    pub async fn read_stored(
+        &self,
+        lane: Lane,
+        from: Offset,
+        limit: usize,
+    ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
         let (batches, end) = self.read_volume(lane, from, limit).await?;
         if is_complete(&batches, from) || !has_bucket(self) {
             return Ok((batches, end));
@@ -101,7 +117,7 @@ impl ReadRouter {
         Ok((complete_read(self, lane, from, limit, (batches, end)).boxed().await?, end))
     }
 
-    /// Like [`Self::read_local`], but evicted batches are a gap.
+    /// Like [`Self::read_stored`], but evicted batches are a gap.
     pub async fn read_volume(
         &self,
         lane: Lane,

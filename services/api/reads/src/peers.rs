@@ -21,6 +21,7 @@ use tonic::{Code, Status};
 
 use crate::bucket::bucket_wait::wait_for_bucket;
 use crate::bucket::errors::{is_loading_error, is_tier_error};
+use crate::compaction_progress::LanePurge;
 use crate::digest_progress::{DigestPartIndex, DigestProgress};
 use crate::lane_read::{LaneBatch, transaction_status_from_wire};
 use crate::reads::ReadRouter;
@@ -128,7 +129,20 @@ impl PeerReadClient<'_> {
         from: Offset,
         max_bytes: u64,
     ) -> Result<(Vec<LaneBatch>, Offset), PeerError> {
-        repeat_while_loading(|| self.read_lane_once(node, lane, from, max_bytes)).await
+        let read = repeat_while_loading(|| self.read_lane_once(node, lane, from, max_bytes, false)).await;
+        read.map(|(batches, end, _)| (batches, end))
+    }
+
+    /// Like [`Self::read_lane`], but includes [stale values](crate::stale_values). Also returns whether there may be any.
+    pub async fn read_stored_lane(
+        self,
+        node: NodeId,
+        lane: Lane,
+        from: Offset,
+        max_bytes: u64,
+    ) -> Result<(Vec<LaneBatch>, bool), PeerError> {
+        let read = repeat_while_loading(|| self.read_lane_once(node, lane, from, max_bytes, true)).await;
+        read.map(|(batches, _, is_stale)| (batches, is_stale))
     }
 
     async fn read_lane_once(
@@ -137,12 +151,16 @@ impl PeerReadClient<'_> {
         lane: Lane,
         from: Offset,
         max_bytes: u64,
-    ) -> Result<(Vec<LaneBatch>, Offset), PeerError> {
+        includes_stale_values: bool,
+    ) -> Result<(Vec<LaneBatch>, Offset, bool), PeerError> {
         let request = v1::ReadLaneRequest {
             call: self.call_header(node),
             lane: Some(lane.into()),
             from: from.0,
             max_bytes,
+            purge_generation: LanePurge::covering(&self.0.catalog().state(), lane, from)
+                .map_or(0, |purge| purge.generation),
+            includes_stale_values,
         };
         let mut client = self.client(node)?;
         self.await_unless_unreachable(node, async {
@@ -158,7 +176,7 @@ impl PeerReadClient<'_> {
                     }
                     self.0.barrier_counts().record(lane.stream, response.barrier_partitions);
                     self.0.apply_transaction_cuts(lane, &mut batches, Offset(end));
-                    return Ok((batches, Offset(end)));
+                    return Ok((batches, Offset(end), response.is_stale));
                 }
                 let (base_offset, event_count, transaction_status) = (
                     Offset(response.base_offset),

@@ -4,7 +4,9 @@
 //! do store the data.
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_types::{RegionId, RegionName, ShardId, ShardNo, ShardRange, StreamId, TenantId, listed};
+use meridian_types::{
+    NodeId, RegionId, RegionName, ShardId, ShardNo, ShardRange, StreamId, TenantId, listed,
+};
 use meridian_wire::{ALLOWED_REGIONS_DETAIL_KEY, ApiError, Reason};
 
 use crate::context::NodeContext;
@@ -19,6 +21,19 @@ pub fn first_shard_in_range(shards: Option<ShardRange>) -> ShardNo {
 /// Whether `region` may store the stream's events.
 pub fn stores_stream(catalog: &Catalog, region: RegionId, stream: &StreamRow) -> bool {
     catalog.may_store_shard(region, first_shard_in_range(stream.shard_set_shards))
+}
+
+/// Returns the other nodes of a stream's regions, grouped by region, with this region first.
+pub fn other_nodes_of_stream(local: &NodeContext, stream: StreamId) -> Vec<(RegionId, NodeId)> {
+    let (catalog, local_region) = (local.catalog().state(), local.shard_host().local_origin().region);
+    let mut nodes: Vec<_> = catalog.nodes().map(|node| (node.region, node.id)).collect();
+    nodes.retain(|&(region, node)| {
+        node != local.local_node().node
+            && catalog.region(region).is_some_and(|region| !region.is_removed())
+            && catalog.stream(stream).is_some_and(|row| stores_stream(&catalog, region, row))
+    });
+    nodes.sort_by_key(|&(region, _)| (region != local_region, region));
+    nodes
 }
 
 /// Whether `region` may store the state of a tenant's groups, queues and transactions.

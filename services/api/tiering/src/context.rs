@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_compaction::KeyTableBudget;
 use meridian_gateway::Gateway;
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
@@ -48,6 +49,7 @@ pub(crate) struct TierContext {
     pub replaced_objects: Mutex<BTreeMap<StreamId, Vec<(Instant, String)>>>,
     /// One stream is compacted at a time, so that long passes cannot hold up all uploads.
     pub compaction_permit: Semaphore,
+    pub key_table: KeyTableBudget,
 }
 
 impl TierContext {

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use meridian_bucket::BucketError;
+use meridian_compaction::PassError;
 use meridian_segments::{KeyError, SegmentError};
 use meridian_types::{Lane, NodeId, Offset};
 use meridian_wire::{ApiError, Reason};
@@ -15,6 +16,8 @@ pub(crate) enum TierError {
     Segment(#[from] SegmentError),
     #[error(transparent)]
     Key(#[from] KeyError),
+    #[error(transparent)]
+    Compaction(#[from] PassError),
     /// Not a fault: the next round starts from the new state.
     #[error("the stream or its segments changed during the update")]
     Conflict,

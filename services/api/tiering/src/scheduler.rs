@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use meridian_compaction::KeyTableBudget;
 use meridian_gateway::Gateway;
 use meridian_reads::residency::stores_stream;
 use meridian_segments::Seek;
@@ -21,9 +22,9 @@ const MAX_RUNNING_WORKERS: usize = 4;
 const MAX_SERIES_PER_GAUGE: usize = 100;
 
 /// Does this node's share of the region's tiering. The node must have a bucket. Never returns.
-pub async fn run_tiering(gateway: Gateway, settings: TieringSettings) {
+pub async fn run_tiering(gateway: Gateway, settings: TieringSettings, key_table: KeyTableBudget) {
     let (replaced_objects, compaction_permit) = (Default::default(), Semaphore::new(1));
-    let context = Arc::new(TierContext { gateway, settings, replaced_objects, compaction_permit });
+    let context = Arc::new(TierContext { key_table, gateway, settings, replaced_objects, compaction_permit });
     tokio::join!(monitor_store(&context), maintain_region(&context), Scheduler::default().run(&context));
 }
 

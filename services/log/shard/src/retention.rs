@@ -220,6 +220,16 @@ fn end_of_later_frame_up_to(
 }
 
 impl LogReader {
+    /// Returns each file that holds deleted or replaced frames, and since when. An urgent compaction has no such time.
+    pub fn files_with_dead_data(&self) -> Vec<(u64, Option<Timestamp>)> {
+        let known_time = |time| (time != DeadBytes::URGENT_COMPACTION_TIMESTAMP).then_some(time);
+        self.index()
+            .dead_bytes_by_file()
+            .into_iter()
+            .map(|(file, dead)| (file, known_time(dead.dead_since)))
+            .collect()
+    }
+
     /// Returns the time that the last retention check used, which ignores jumps of the system clock.
     ///
     /// # Errors

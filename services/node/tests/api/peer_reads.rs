@@ -108,7 +108,7 @@ async fn serves_local_shards_and_reports_others() {
     assert_eq!(client.read_latest(request).await.unwrap().into_inner(), extents);
 
     let mut read_lane = async |lane: Option<v1::Lane>, from, max_bytes| {
-        let request = v1::ReadLaneRequest { call: call.clone(), lane, from, max_bytes };
+        let request = v1::ReadLaneRequest { call: call.clone(), lane, from, max_bytes, ..Default::default() };
         let mut responses = client.read_lane(request).await.map_err(api_error)?.into_inner();
         let (mut base_offsets, mut end) = (Vec::new(), None);
         while let Some(response) = responses.message().await.unwrap() {

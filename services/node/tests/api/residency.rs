@@ -121,8 +121,15 @@ async fn source_sends_nothing_to_a_node_of_an_excluded_region() {
     let shard = ShardId { origin, no: ShardNo(stream.shards.unwrap().first.try_into().unwrap()) };
     let served_calls = async || {
         let (mut peer, call) = (read_client(eu), || call.clone());
-        let events =
-            peer.read_lane(v1::ReadLaneRequest { call: call(), lane, from: 0, max_bytes: 1024 }).await;
+        let events = peer
+            .read_lane(v1::ReadLaneRequest {
+                call: call(),
+                lane,
+                from: 0,
+                max_bytes: 1024,
+                ..Default::default()
+            })
+            .await;
         let shards = vec![shard.into()];
         let extents = peer
             .read_extents(v1::ReadExtentsRequest { call: call(), stream_id, shards, time_ms: None })

@@ -28,8 +28,6 @@ pub struct Write {
     pub key: String,
     pub is_tombstone: bool,
     pub outcome: Outcome,
-    /// Whether a publish was acknowledged before any move could have been forced.
-    pub precedes_forced_moves: bool,
     /// From the acknowledgement, or else from the first native reader.
     pub position: Option<Position>,
     /// From the first Kafka reader.

@@ -47,8 +47,6 @@ impl Table<'_> {
                         let position = Position { lane: ack.lane, offset: ack.offset };
                         self.trace("publish acknowledged", format_args!("event {number} at {position}"));
                         self.history().writes[number].outcome = Outcome::Acknowledged;
-                        self.history().writes[number].precedes_forced_moves =
-                            self.context.cluster.possible_forced_failovers.get() == 0;
                         self.report(region, self.history().record_position(number, position));
                         self.context.on_confirmation();
                     }

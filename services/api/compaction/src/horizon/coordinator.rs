@@ -80,7 +80,23 @@ fn start_survey(catalog: &Catalog, stream: StreamId) -> Option<StreamSurvey> {
         shards,
         reports: regions_of(catalog, row).into_iter().map(|region| (region, Vec::new())).collect(),
         has_unreachable_node: false,
+        tier_generation: catalog
+            .tiers()
+            .of_stream(stream)
+            .filter(|tier| tier.has_segments())
+            .map(|tier| tier.compacted_generation)
+            .min(),
+        repartitioned_late_segments: repartitioned_late_segments(catalog, row),
     })
+}
+
+fn repartitioned_late_segments(catalog: &Catalog, row: &StreamRow) -> Vec<usize> {
+    let Some(home) = catalog.homes().get(row.id).filter(|_| !row.past_partition_counts.is_empty()) else {
+        return Vec::new();
+    };
+    let quarantined = catalog.homes().quarantined_segments(row.id);
+    let late_segments = home.spans(Partition(0)).filter(|span| span.is_late).map(|span| span.segment_index);
+    late_segments.filter(|index| !quarantined.contains(index)).collect()
 }
 
 /// Returns [`StreamSurvey::limit`]. An ordered stream gets the last decided cut within it, so that no event after the

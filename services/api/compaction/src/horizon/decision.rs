@@ -14,6 +14,8 @@ use meridian_wire::v1::{LaneCompactionReport, ReplicaCompactionReport};
 const MIN_DIRTY_BYTES: u64 = 1 << 20;
 /// Limits how long an event that was stamped by a wrong clock can delay a purge.
 const MAX_CLOCK_SKEW_MS: u64 = 60_000;
+/// Limits how long backups and verifications can delay an erasure beyond the maximum lag.
+const MAX_HOLD_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Why a horizon that is due cannot advance. The runbook explains each label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +28,7 @@ pub enum Pause {
     LateEvents,
     Backup,
     LaggingNode,
+    LaggingBucket,
     OlderEvents,
     CatalogUnavailable,
 }
@@ -41,6 +44,7 @@ impl Pause {
             Self::LateEvents => "late_events",
             Self::Backup => "backup",
             Self::LaggingNode => "lagging_node",
+            Self::LaggingBucket => "lagging_bucket",
             Self::OlderEvents => "older_events",
             Self::CatalogUnavailable => "catalog_unavailable",
         }
@@ -154,6 +158,10 @@ pub struct StreamSurvey {
     /// Has an entry for each of the stream's regions, even if no node responded.
     pub reports: BTreeMap<RegionId, Vec<NodeReport>>,
     pub has_unreachable_node: bool,
+    /// The lowest generation through which a region's segments are compacted, if any region has segments.
+    pub tier_generation: Option<u64>,
+    /// The indexes of the home's late segments whose events a write to another partition can hide, in ascending order.
+    pub repartitioned_late_segments: Vec<usize>,
 }
 
 impl StreamSurvey {
@@ -214,7 +222,43 @@ impl StreamSurvey {
                 }
             }
         }
-        if self.nodes().any(|node| node.is_held) { Err(Pause::Backup) } else { Ok(()) }
+        if self.nodes().any(|node| node.is_held) && !self.has_waited_too_long() {
+            Err(Pause::Backup)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn has_waited_too_long(&self) -> bool {
+        let Some(max_lag) = self.policy.max_lag else { return false };
+        let limit = max_lag.max(self.policy.min_lag).saturating_add(MAX_HOLD_DELAY);
+        self.shards
+            .keys()
+            .flat_map(|lane| self.served_copies(*lane))
+            .any(|copy| Duration::from_millis(copy.dirty_age_ms) > limit)
+    }
+
+    /// Returns the end of a late segment at which the horizon must stop until all copies have removed its hidden events.
+    /// Beyond it, the writes that hide them can be superseded or purged.
+    fn late_barrier(&self) -> Option<Cursor> {
+        let (home, current) = (self.home.as_ref()?, &self.horizon.compact_before);
+        let end_of_segment = |index: &usize| {
+            let mut cursor = Cursor::start(current.stream);
+            for &lane in self.shards.keys() {
+                let last = home.segments[..=*index].iter().rfind(|segment| segment.origin == lane.origin);
+                let end = last.map_or(Offset::ZERO, |segment| segment.end_offset(lane.partition));
+                let end = self.without_lost_events(lane, end).max(offset_in(current, lane).min(end));
+                if end > Offset::ZERO {
+                    cursor.set(lane.origin, lane.partition, end);
+                }
+            }
+            cursor
+        };
+        self.repartitioned_late_segments.iter().map(end_of_segment).find(|end| {
+            end.has_reached(current)
+                && (!current.has_reached(end)
+                    || self.check_all_compacted(self.horizon.generation, current).is_err())
+        })
     }
 
     /// Returns the furthest cursor that may be compacted, or `None` while a home stream's closed segments are younger than
@@ -252,18 +296,28 @@ impl StreamSurvey {
         })
     }
 
-    fn check_ready_to_purge(&self) -> Result<(), Pause> {
+    fn check_all_compacted(&self, generation: u64, cursor: &Cursor) -> Result<(), Pause> {
         if self.has_unreachable_node {
-            return Err(Pause::UnreachableNode);
+            Err(Pause::UnreachableNode)
+        } else if !self.has_compacted(generation, cursor) {
+            Err(Pause::LaggingNode)
+        } else if self.tier_generation.is_some_and(|reached| reached < generation) {
+            Err(Pause::LaggingBucket)
+        } else {
+            Ok(())
         }
-        let purge = self.horizon.pending_purge.as_ref();
-        let is_ready = purge.is_some_and(|purge| self.has_compacted(purge.generation, &purge.cursor));
-        if is_ready { Ok(()) } else { Err(Pause::LaggingNode) }
+    }
+
+    fn check_ready_to_purge(&self) -> Result<(), Pause> {
+        let purge = self.horizon.pending_purge.as_ref().ok_or(Pause::LaggingNode)?;
+        self.check_all_compacted(purge.generation, &purge.cursor)
     }
 
     /// Iterates over the lanes whose next event after the queried cursor may be older than a tombstone of the purge.
     fn lanes_with_older_events(&self) -> impl Iterator<Item = Lane> {
-        let newest = self.horizon.pending_purge.as_ref().map(|purge| purge.newest_event_time);
+        let newest = self.horizon.pending_purge.as_ref().map(|purge| {
+            purge.newest_event_time.min(Timestamp(purge.reached_at.0.saturating_add(MAX_CLOCK_SKEW_MS)))
+        });
         self.shards.keys().copied().filter(move |lane| {
             self.served_copies(*lane)
                 .filter_map(|copy| copy.hlc_after)
@@ -303,6 +357,15 @@ impl StreamSurvey {
                 (purges, pause) = (false, pause.or(Some(Pause::OlderEvents)));
             }
         }
+        if (advances || purges)
+            && let Some(barrier) = self.late_barrier()
+        {
+            if current.has_reached(&barrier) || !limit.has_reached(&barrier) {
+                let pause = self.check_all_compacted(generation, current).err().unwrap_or(Pause::LateEvents);
+                return Decision { advance: None, pause: Some(pause) };
+            }
+            return Decision { advance: Some(Advance { compact_before: barrier, purges: false }), pause };
+        }
         let compact_before = if advances { limit } else { current.clone() };
         Decision { advance: (advances || purges).then_some(Advance { compact_before, purges }), pause }
     }
@@ -311,6 +374,12 @@ impl StreamSurvey {
     /// of the newest event before the cursor.
     pub fn confirm(&self, advance: &mut Advance, now: Timestamp) -> Result<Timestamp, Pause> {
         self.check_may_advance()?;
+        if self
+            .late_barrier()
+            .is_some_and(|barrier| advance.purges || !barrier.has_reached(&advance.compact_before))
+        {
+            return Err(Pause::LaggingNode);
+        }
         let mut newest = self.horizon.newest_event_time;
         for (lane, offset) in advance.compact_before.lanes() {
             if offset <= offset_in(&self.horizon.compact_before, lane) {
@@ -330,7 +399,7 @@ impl StreamSurvey {
         }
         advance.purges &=
             self.check_ready_to_purge().is_ok() && self.lanes_with_older_events().next().is_none();
-        Ok(newest.min(Timestamp(now.0.saturating_add(MAX_CLOCK_SKEW_MS))))
+        Ok(newest)
     }
 }
 

@@ -67,6 +67,8 @@ fn survey_of(us: NodeReport, eu: NodeReport) -> StreamSurvey {
         ended_shards: BTreeSet::new(),
         reports: [(US, vec![us]), (EU, vec![eu])].into(),
         has_unreachable_node: false,
+        tier_generation: None,
+        repartitioned_late_segments: Vec::new(),
     }
 }
 
@@ -161,7 +163,7 @@ fn confirmation_compares_the_last_events() {
     };
     assert_eq!(confirm(70, 70), Ok(Timestamp(70)));
     assert_eq!(confirm(70, 71), Err(Pause::DivergedMirror));
-    assert_eq!(confirm(1 << 40, 1 << 40), Ok(Timestamp(100 + MAX_CLOCK_SKEW_MS)));
+    assert_eq!(confirm(1 << 40, 1 << 40), Ok(Timestamp(1 << 40)));
 }
 
 #[test]
@@ -235,4 +237,61 @@ fn clock_jumps_do_not_change_the_delete_retention() {
         let (now, uptime) = (Timestamp(now * 1000), Duration::from_secs(uptime));
         assert_eq!(timers.is_purge_due(&survey.policy, &survey.horizon, now, uptime), expected);
     }
+}
+
+#[test]
+fn event_from_the_future_delays_a_purge_only_by_the_maximum_skew() {
+    for (ms, expected) in
+        [(MAX_CLOCK_SKEW_MS, paused(Pause::OlderEvents)), (MAX_CLOCK_SKEW_MS + 1, advanced(10, 10, true))]
+    {
+        let us = with_us_lane(node(11, 10), |copy| copy.hlc_after = Some(Hlc::at(Timestamp(ms)).0));
+        let mut survey = survey_of(us, node(10, 10));
+        survey.horizon.pending_purge.as_mut().unwrap().newest_event_time = Timestamp(1 << 40);
+        assert_eq!(decide(&survey, &[DAY, DAY + 1]), expected);
+    }
+}
+
+#[test]
+fn purge_waits_for_every_bucket() {
+    for (generation, expected) in [(1, paused(Pause::LaggingBucket)), (2, advanced(10, 10, true))] {
+        let survey =
+            StreamSurvey { tier_generation: Some(generation), ..survey_of(node(10, 10), node(10, 10)) };
+        assert_eq!(decide(&survey, &[DAY, DAY + 1]), expected);
+    }
+}
+
+#[test]
+fn hold_delays_an_erasure_by_at_most_a_day() {
+    for (age, max_lag, is_held) in
+        [(DAY + 60, Some(60), true), (DAY + 61, Some(60), false), (9 * DAY, None, true)]
+    {
+        let us = with_us_lane(node(99, 99), |copy| copy.dirty_age_ms = age * 1000);
+        let mut survey = survey_of(us, NodeReport { is_held: true, ..node(99, 99) });
+        survey.policy.max_lag = max_lag.map(Duration::from_secs);
+        assert_eq!(survey.limit().err(), is_held.then_some(Pause::Backup));
+    }
+}
+
+#[test]
+fn horizon_waits_at_late_events_that_another_partition_may_hide() {
+    let mut home = StreamHome::new(Origin::first(US), false);
+    for (is_forced, ends) in [(true, cursor(15, 0)), (false, cursor(20, 30))] {
+        home.begin_move(Move { to: EU, is_forced });
+        home.finish_move(Origin::first(EU), &ends, Timestamp(0));
+    }
+    let mut survey = survey_of(node(20, 99), node(20, 99));
+    survey.repartitioned_late_segments =
+        home.spans(Partition(0)).filter(|span| span.is_late).map(|span| span.segment_index).collect();
+    survey.home = Some(Arc::new(home));
+    assert_eq!(decide(&survey, &[DAY, DAY + 1]), advanced(20, 30, false));
+
+    (survey.horizon.generation, survey.horizon.compact_before) = (3, cursor(20, 30));
+    assert_eq!(decide(&survey, &[DAY, 2 * DAY]), paused(Pause::LaggingNode));
+    let mut beyond = Advance { compact_before: cursor(20, 99), purges: false };
+    assert_eq!(survey.confirm(&mut beyond, Timestamp(0)), Err(Pause::LaggingNode));
+
+    for copy in survey.reports.values_mut().flatten().flat_map(|node| node.lanes.values_mut()) {
+        (copy.generation, copy.compacted_before) = (3, copy.end.min(30));
+    }
+    assert_eq!(decide(&survey, &[DAY, DAY + 1]), advanced(20, 99, true));
 }

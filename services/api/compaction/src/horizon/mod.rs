@@ -3,5 +3,7 @@
 
 pub mod coordinator;
 pub mod decision;
+mod erasure_delays;
 pub mod monitor;
 pub mod peers;
+mod tiered_events;

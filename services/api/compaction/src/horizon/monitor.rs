@@ -19,11 +19,13 @@ use meridian_storage::index::LaneState;
 use meridian_transport::metrics::StreamLabel;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::settings::CompactionPolicy;
-use meridian_types::{Cursor, Lane, Offset, ShardId, StreamId, Timestamp};
+use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
 
 use super::decision::{NodeReport, offset_in};
+use super::erasure_delays::ErasureDelays;
+use super::tiered_events::{TieredEvents, add_tiered_hlcs, first_batch_from};
 
 /// With more compacted streams than this, each is checked less often, so that the load stays constant.
 const MAX_STREAMS_PER_ROUND: usize = 1000;
@@ -78,9 +80,9 @@ impl CompactionMonitor {
         self.findings.lock().due_streams.iter().map(|stream| stream.0).collect()
     }
 
-    /// Checks the compacted streams in turn. Never returns.
-    pub async fn run(self, interval: Duration) {
-        let mut last_checked = StreamId(0);
+    /// Checks the compacted streams in turn. Removed events should leave the volume's files within `erase_within`. Never returns.
+    pub async fn run(self, interval: Duration, erase_within: Duration) {
+        let (mut last_checked, mut delays) = (StreamId(0), ErasureDelays::default());
         loop {
             tokio::time::sleep(interval).await;
             let catalog = self.gateway.catalog().state();
@@ -90,16 +92,52 @@ impl CompactionMonitor {
                     tracing::debug!(%stream, %error, "failed to check whether log compaction is due");
                 }
             }
-            self.update_gauge(&catalog, &streams);
+            let late_erasures = self.find_late_erasures(&catalog, &streams, &mut delays, erase_within).await;
+            self.update_gauge(&catalog, &streams, late_erasures);
         }
     }
 
-    fn update_gauge(&self, catalog: &Catalog, streams: &BTreeMap<StreamId, CompactionPolicy>) {
+    /// Returns the seconds by which the bucket or the volume's files are late, for each stream with a maximum lag.
+    async fn find_late_erasures(
+        &self,
+        catalog: &Catalog,
+        streams: &BTreeMap<StreamId, CompactionPolicy>,
+        delays: &mut ErasureDelays,
+        erase_within: Duration,
+    ) -> BTreeMap<StreamId, u64> {
+        delays.retain_streams(|stream| streams.contains_key(stream));
+        if streams.is_empty() {
+            return BTreeMap::new();
+        }
+        let (reader, now) = (self.gateway.shard_host().reader(), self.gateway.clock().now());
+        let files = run_blocking(move || Ok(reader.files_with_dead_data())).await.unwrap_or_default();
+        let volume_delay = delays.of_volume(files, now).saturating_sub(erase_within);
+        let region = self.gateway.shard_host().local_origin().region;
+        let late =
+            streams.iter().filter(|(_, policy)| policy.max_lag.is_some()).filter_map(|(&stream, _)| {
+                let generation = catalog.compaction_horizon(stream)?.generation;
+                let tier = catalog.tiers().get(stream, region).filter(|tier| tier.has_segments());
+                let reached = tier.map_or(generation, |tier| tier.compacted_generation);
+                Some((stream, delays.of_bucket(stream, reached, generation, now).max(volume_delay).as_secs()))
+            });
+        late.filter(|(_, seconds)| *seconds > 0).collect()
+    }
+
+    fn update_gauge(
+        &self,
+        catalog: &Catalog,
+        streams: &BTreeMap<StreamId, CompactionPolicy>,
+        mut overdue: BTreeMap<StreamId, u64>,
+    ) {
         let mut findings = self.findings.lock();
         findings.dirty_ranges.retain(|lane, _| streams.contains_key(&lane.stream));
         findings.due_streams.retain(|stream| streams.contains_key(stream));
         findings.overdue_seconds.retain(|stream, seconds| *seconds > 0 && streams.contains_key(stream));
-        let mut overdue: Vec<_> = findings.overdue_seconds.iter().collect();
+        for (&stream, &seconds) in &findings.overdue_seconds {
+            let longest = overdue.entry(stream).or_default();
+            *longest = seconds.max(*longest);
+        }
+        let mut overdue: Vec<_> = overdue.iter().collect();
         overdue.sort_by_key(|(_, seconds)| Reverse(**seconds));
         let series = overdue.into_iter().take(MAX_STREAMS_PER_GAUGE).map(|(stream, seconds)| {
             (StreamLabel { stream: qualified_stream_name(catalog, *stream) }, *seconds)
@@ -168,12 +206,34 @@ impl CompactionMonitor {
         let shards: BTreeSet<ShardId> = states.values().map(|state| state.shard).collect();
         let extents = self.gateway.reads().local_lane_extents(stream, Vec::from_iter(shards), None).await?;
         let (monitor, reader) = (self.clone(), self.gateway.shard_host().reader());
-        let scan = LaneMeasurement { monitor, reader, catalog, policy, horizon, cursor, now };
-        run_blocking(move || scan.measure_stream(&states, extents)).await
+        let mut scan = LaneMeasurement {
+            monitor,
+            reader,
+            catalog,
+            policy,
+            horizon,
+            cursor,
+            now,
+            tiered: BTreeMap::new(),
+        };
+        Box::pin(scan.measure_tier(&extents)).await?;
+        let (mut report, scan) =
+            run_blocking(move || Ok((scan.measure_stream(&states, extents)?, scan))).await?;
+        let Some(cursor) = &scan.cursor else { return Ok(report) };
+        // This catalog is newer than the evictions that the measurement has seen.
+        let (catalog, region) =
+            (self.gateway.catalog().state(), self.gateway.shard_host().local_origin().region);
+        for (&lane, report) in &mut report.lanes {
+            let (horizon, cursor) = (offset_in(&scan.horizon, lane), offset_in(cursor, lane));
+            if catalog.tiers().lane(lane, region).is_some_and(|tiered| cursor <= tiered.end) {
+                add_tiered_hlcs(self.gateway.reads(), lane, horizon, cursor, report).await?;
+            }
+        }
+        Ok(report)
     }
 }
 
-/// The inputs for measuring one stream's lanes. The methods block on disk I/O.
+/// The inputs for measuring one stream's lanes. The synchronous methods block on disk I/O.
 struct LaneMeasurement {
     monitor: CompactionMonitor,
     reader: LogReader,
@@ -182,9 +242,61 @@ struct LaneMeasurement {
     horizon: Cursor,
     cursor: Option<Cursor>,
     now: Timestamp,
+    tiered: BTreeMap<Lane, TieredEvents>,
 }
 
 impl LaneMeasurement {
+    /// Returns the time after which events are younger than the minimum lag, if there is one.
+    fn cutoff(&self) -> Option<Timestamp> {
+        let lag_ms = u64::try_from(self.policy.min_lag.as_millis()).unwrap_or(u64::MAX);
+        (lag_ms > 0).then(|| Timestamp(self.now.0.saturating_sub(lag_ms)))
+    }
+
+    fn overdue_seconds(&self, age_ms: u64) -> u64 {
+        Duration::from_millis(age_ms).saturating_sub(self.policy.max_lag.unwrap_or(Duration::MAX)).as_secs()
+    }
+
+    async fn measure_tier(&mut self, extents: &[StoredLaneExtent]) -> Result<(), ApiError> {
+        let (reads, stream) = (self.monitor.gateway.reads(), self.horizon.stream);
+        let catalog = reads.catalog().state();
+        let Some(tier) = catalog.tiers().get(stream, reads.shard_host().local_origin().region) else {
+            return Ok(());
+        };
+        for &StoredLaneExtent { lane, start_offset, end_offset, .. } in extents {
+            let start = offset_in(&self.horizon, lane).max(start_offset);
+            let Some(summary) = tier.lanes.get(&lane).filter(|tiered| start < tiered.end.min(end_offset))
+            else {
+                continue;
+            };
+            let known = {
+                let mut findings = self.monitor.findings.lock();
+                let known = findings.dirty_ranges.get(&lane).filter(|known| known.offsets.start == start);
+                let known = known.map(|known| known.first_received_at);
+                // If the bucket fails, this lower bound still raises the alert.
+                let age_ms = self.now.0.saturating_sub(known.unwrap_or(summary.last_hlc.time()).0);
+                let overdue = findings.overdue_seconds.entry(stream).or_default();
+                *overdue = self.overdue_seconds(age_ms).max(*overdue);
+                known
+            };
+            let first_received_at = match known {
+                Some(time) => time,
+                None => first_batch_from(reads, lane, start)
+                    .await?
+                    .map_or(self.now, |batch| Hlc(batch.hlc).time().min(self.now)),
+            };
+            let events = TieredEvents::measure(
+                reads,
+                (&catalog, tier),
+                (lane, start),
+                first_received_at,
+                self.cutoff(),
+            )
+            .await?;
+            self.tiered.insert(lane, events);
+        }
+        Ok(())
+    }
+
     fn measure_stream(
         &self,
         states: &BTreeMap<Lane, LaneState>,
@@ -196,16 +308,14 @@ impl LaneMeasurement {
             let Some(state) = states.get(&lane) else { continue };
             let lane_report = self.measure_lane(state, extent)?;
             oldest_ms = oldest_ms.max(lane_report.dirty_age_ms);
-            let uncompacted_from = Offset(lane_report.compacted_before).max(extent.start_offset);
+            let uncompacted_from = Offset(lane_report.compacted_before).max(extent.local_start);
             if self.policy.max_lag.is_some() && uncompacted_from < offset_in(&self.horizon, lane) {
                 oldest_ms = oldest_ms.max(self.now.0 - self.first_received_at(lane, uncompacted_from)?.0);
             }
             report.lanes.insert(lane, lane_report);
         }
         let (stream, mut findings) = (self.horizon.stream, self.monitor.findings.lock());
-        let overdue =
-            Duration::from_millis(oldest_ms).saturating_sub(self.policy.max_lag.unwrap_or(Duration::MAX));
-        findings.overdue_seconds.insert(stream, overdue.as_secs());
+        findings.overdue_seconds.insert(stream, self.overdue_seconds(oldest_ms));
         if report.is_due(&self.policy, &self.horizon, None) {
             findings.due_streams.insert(stream);
         } else {
@@ -266,25 +376,30 @@ impl LaneMeasurement {
     ) -> Result<DirtyRange, ReadError> {
         let Range { start, mut end } = stable;
         let known = known.filter(|known| known.offsets.start == start);
-        let first_received_at = match &known {
-            Some(known) => known.first_received_at,
-            None => self.first_received_at(lane, start)?,
+        let tiered = self.tiered.get(&lane);
+        let first_received_at = match (&known, tiered) {
+            (Some(known), _) => known.first_received_at,
+            (None, Some(tiered)) => tiered.first_received_at,
+            (None, None) => self.first_received_at(lane, start)?,
         };
-        if !self.policy.min_lag.is_zero() {
-            let lag_ms = u64::try_from(self.policy.min_lag.as_millis()).unwrap_or(u64::MAX);
-            let cutoff = Timestamp(self.now.0.saturating_sub(lag_ms));
+        if let Some(cutoff) = self.cutoff() {
             end = if first_received_at > cutoff {
                 start
+            } else if let Some(eligible_end) = tiered.and_then(|tiered| tiered.eligible_end) {
+                eligible_end.min(end)
             } else {
-                first_offset_after_time(&self.reader, lane, state, start, cutoff)?.clamp(start, end)
+                first_offset_after_time(&self.reader, lane, state, start.max(state.start_offset), cutoff)?
+                    .clamp(start, end)
             };
         }
+        let evicted_bytes =
+            |from| tiered.map_or(0, |tiered| tiered.estimate_bytes(from..end.min(state.start_offset)));
         let bytes = if start <= state.start_offset && end >= state.end_offset {
-            state.total_bytes.saturating_sub(state.dropped_bytes)
+            evicted_bytes(start) + state.total_bytes.saturating_sub(state.dropped_bytes)
         } else {
             let known = known.filter(|known| known.offsets.end <= end);
             let (from, bytes) = known.map_or((start, 0), |known| (known.offsets.end, known.bytes));
-            bytes + self.reader.payload_bytes_between(lane, from, end)?
+            bytes + evicted_bytes(from) + self.reader.payload_bytes_between(lane, from, end)?
         };
         Ok(DirtyRange { offsets: start..end, bytes, first_received_at })
     }

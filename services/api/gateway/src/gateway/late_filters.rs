@@ -76,6 +76,15 @@ impl LateFilter {
         !self.fingerprints.is_empty() && self.fingerprints.contains(&fingerprint(records.clone()))
     }
 
+    /// Joins two filters for a batch that spans both. Only `next` knows the later events, because the scan of this one
+    /// may have read a replica on which log compaction has split the batch.
+    fn followed_by(&self, next: &Self) -> Self {
+        let mut key_statuses = self.key_statuses.clone();
+        key_statuses.resize((next.first_offset.0 - self.first_offset.0) as usize, KeyStatus::Current);
+        key_statuses.extend(&next.key_statuses);
+        Self { fingerprints: self.fingerprints.clone(), first_offset: self.first_offset, key_statuses }
+    }
+
     pub fn key_status(&self, record: &Record) -> KeyStatus {
         let index = record.offset.0.checked_sub(self.first_offset.0).filter(|_| record.event.key.is_some());
         index.and_then(|index| self.key_statuses.get(index as usize)).copied().unwrap_or(KeyStatus::Current)
@@ -138,8 +147,25 @@ impl Default for LateFilterCache {
 }
 
 impl LateFilterCache {
-    /// Returns the filter for the late batch that starts at `base_offset`, or `None` if the filter is not ready yet.
+    /// Returns the filter for the late batch at `offsets`, or `None` if the filter is not ready yet.
     pub async fn get(
+        &self,
+        reads: &ReadRouter,
+        home: &StreamHome,
+        lane: Lane,
+        offsets: Range<Offset>,
+        is_compacted: bool,
+    ) -> Option<Arc<LateFilter>> {
+        let mut filter = self.get_at(reads, home, lane, offsets.start, is_compacted).await?;
+        let mut boundary = filter.first_offset.plus(OFFSETS_PER_FILTER);
+        while is_compacted && boundary < offsets.end {
+            let next = self.get_at(reads, home, lane, boundary, is_compacted).await?;
+            (filter, boundary) = (Arc::new(filter.followed_by(&next)), boundary.plus(OFFSETS_PER_FILTER));
+        }
+        Some(filter)
+    }
+
+    async fn get_at(
         &self,
         reads: &ReadRouter,
         home: &StreamHome,
@@ -627,5 +653,22 @@ mod tests {
         let mut statuses = keys.statuses(Current);
         keys.hide_compacted(Offset(5), &mut statuses);
         assert_eq!(statuses, [Current, Superseded, Current, Superseded]);
+    }
+
+    #[test]
+    fn later_filter_decides_the_events_after_its_boundary() {
+        use KeyStatus::{Current, Superseded, Unknown};
+        let filter = |first, key_statuses| LateFilter {
+            first_offset: Offset(first),
+            key_statuses,
+            ..LateFilter::default()
+        };
+        for statuses in [vec![Unknown], vec![Unknown, Current, Current]] {
+            let joined = filter(5, statuses).followed_by(&filter(7, vec![Superseded]));
+            assert_eq!(
+                (joined.first_offset, joined.key_statuses),
+                (Offset(5), vec![Unknown, Current, Superseded])
+            );
+        }
     }
 }

@@ -94,8 +94,8 @@ fn missing_marker(
         None if rejects_transactions => (false, first.plus(1)),
         None => return None,
     };
-    if rejects_transactions && catalog.compaction_policy(lane.stream).is_some() {
-        // Once its first batches are compacted, a new replica sees the transaction start at a later one.
+    if rejects_transactions {
+        // Once its first batches are compacted, evicted or expired, a new replica sees the transaction start at a later one.
         end = end.max(Offset(lane_end));
     }
     Some((lane, bounded_marker(producer, is_committed, end)))

@@ -17,6 +17,9 @@ pub struct CompactionHorizon {
     pub purge_before: Cursor,
     /// The generation whose `compact_before` became `purge_before`, or 0.
     pub purge_generation: u64,
+    /// When the newest event before `purge_before` was received. The purge does not cover newer events, which a
+    /// rolled-back origin can write at the same offsets.
+    pub newest_purged_time: Timestamp,
     /// When `compact_before` last advanced, by the proposer's clock.
     pub time: Timestamp,
     /// When the newest event before `compact_before` was received.
@@ -43,6 +46,7 @@ impl CompactionHorizon {
             compact_before: Cursor::start(stream),
             purge_before: Cursor::start(stream),
             purge_generation: 0,
+            newest_purged_time: Timestamp(0),
             time: Timestamp(0),
             newest_event_time: Timestamp(0),
             pending_purge: None,
@@ -73,6 +77,7 @@ impl CompactionHorizon {
         self.generation = to.generation;
         if let Some(purge) = purge {
             (self.purge_before, self.purge_generation) = (purge.cursor, purge.generation);
+            self.newest_purged_time = purge.newest_event_time;
         }
         if self.pending_purge.is_none() && !self.purge_before.has_reached(&self.compact_before) {
             self.pending_purge = Some(self.position());
@@ -85,6 +90,7 @@ impl CompactionHorizon {
             compact_before: Some(self.position().to_wire()),
             purge_before: self.purge_before.to_bytes().into(),
             purge_generation: self.purge_generation,
+            newest_purged_ms: self.newest_purged_time.0,
             pending_purge: self.pending_purge.as_ref().map(HorizonPosition::to_wire),
         }
     }
@@ -96,6 +102,7 @@ impl CompactionHorizon {
             compact_before: position.cursor,
             purge_before: parse_cursor(&wire.purge_before)?,
             purge_generation: wire.purge_generation,
+            newest_purged_time: Timestamp(wire.newest_purged_ms),
             time: position.reached_at,
             newest_event_time: position.newest_event_time,
             pending_purge: wire.pending_purge.map(HorizonPosition::from_wire).transpose()?,

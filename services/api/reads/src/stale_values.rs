@@ -1,0 +1,282 @@
+//! Hides *stale values*: those that this node still stores although other nodes have purged their tombstones.
+//!
+//! A disk rollback can bring them back. Until log compaction has processed such a lane, each read leaves out the values
+//! at whose offsets another replica has a hole. One up-to-date replica suffices. Without one, all replicas must respond.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use meridian_batch::{BatchError, BatchLimits, clear_transactional_flag, decode_batch};
+use meridian_storage::index::TransactionStatus;
+use meridian_types::{Hlc, Lane, NodeId, Offset};
+use meridian_wire::{ApiError, Reason};
+
+use crate::blocking::run_blocking;
+use crate::compaction_progress::{LaneProgress, LanePurge};
+use crate::lane_read::{LaneBatch, damaged_batch_error};
+use crate::local_batches::retain_events;
+use crate::peers::PeerError;
+use crate::reads::ReadRouter;
+use crate::residency::other_nodes_of_stream;
+
+/// Shorter than the timeout of a peer's request.
+const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Waits until this node knows of a purge. Before that, it could read values from a replaced manifest or a stale lane.
+///
+/// # Errors
+/// NOT_READY.
+pub async fn wait_for_purge(reads: &ReadRouter, lane: Lane, generation: u64) -> Result<(), ApiError> {
+    let mut applied = reads.catalog().watch_applied_entry_count();
+    let known = applied.wait_for(|_| {
+        reads
+            .catalog()
+            .state()
+            .compaction_horizon(lane.stream)
+            .is_some_and(|horizon| horizon.purge_generation >= generation)
+    });
+    if tokio::time::timeout(CATALOG_WAIT_TIMEOUT, known).await.is_ok_and(|result| result.is_ok()) {
+        return Ok(());
+    }
+    let message = format!("this node does not know of the last log compaction of lane {lane} yet; try again");
+    Err(ApiError::new(Reason::NotReady, message))
+}
+
+/// Whether this node is a member of the lane's shard, even if it serves no reads at the moment.
+pub fn is_replica_of(reads: &ReadRouter, lane: Lane) -> bool {
+    members_of(reads, lane).contains(&reads.local_node().node)
+}
+
+fn members_of(reads: &ReadRouter, lane: Lane) -> Vec<NodeId> {
+    reads
+        .shard_of(lane)
+        .map_or_else(Vec::new, |shard| reads.region().readable_replicas(shard).replica_set_members)
+}
+
+/// Whether a later read of this node's replica can return stale values.
+///
+/// # Errors
+/// The index cannot be read.
+pub async fn is_lane_stale(reads: &ReadRouter, lane: Lane) -> Result<bool, ApiError> {
+    let Some(purge) = LanePurge::covering(&reads.catalog().state(), lane, Offset::ZERO) else {
+        return Ok(false);
+    };
+    let (reader, can_grow) = (reads.shard_host().reader(), reads.has_live_origin(lane));
+    run_blocking(move || {
+        let progress = LaneProgress::load(&reader, lane)?;
+        // A lane's last events can be lost with their origin.
+        let state = if can_grow { None } else { reader.lane_state(lane)? };
+        let end = state.map_or(purge.before, |state| state.end_offset.min(purge.before));
+        Ok(!progress.has_reached(purge.generation, end))
+    })
+    .await
+}
+
+pub(crate) async fn read_without_stale_values(
+    reads: &ReadRouter,
+    purge: LanePurge,
+    lane: Lane,
+    from: Offset,
+    limit: usize,
+) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
+    let is_stale = is_lane_stale(reads, lane).await?;
+    let (batches, end) = reads.read_stored(lane, from, limit).await?;
+    if !is_stale {
+        return Ok((batches, end));
+    }
+    let mut read = StaleRead::new(batches, from, purge);
+    if !read.unchecked.is_empty() {
+        Box::pin(compare_with_replicas(reads, lane, limit, &mut read)).await?;
+    }
+    let batches = run_blocking(move || Ok(read.into_batches())).await?;
+    Ok((batches.map_err(|error| damaged_batch_error(lane, from, &error))?, end))
+}
+
+async fn compare_with_replicas(
+    reads: &ReadRouter,
+    lane: Lane,
+    limit: usize,
+    read: &mut StaleRead,
+) -> Result<(), ApiError> {
+    let region = reads.shard_host().local_origin().region;
+    let members = members_of(reads, lane);
+    let mut nodes = other_nodes_of_stream(reads, lane.stream);
+    nodes.retain(|(other, node)| *other != region || members.contains(node));
+    nodes.sort_by_key(|(_, node)| reads.unreachable_nodes().contains(*node));
+    let mut result = Ok(());
+    for (_, node) in nodes {
+        match Box::pin(compare_with_replica(reads, node, lane, limit, read)).await {
+            Ok(()) if read.unchecked.is_empty() => return Ok(()),
+            Ok(()) => {}
+            Err(error) => {
+                tracing::debug!(%lane, %node, ?error, "failed to compare a stale lane with another replica");
+                let message = format!(
+                    "this node may have deleted keys in lane {lane}, and cannot compare it with node {node}; try again, \
+                     or start or remove that node"
+                );
+                result = Err(ApiError::new(Reason::NotReady, message));
+            }
+        }
+    }
+    result
+}
+
+async fn compare_with_replica(
+    reads: &ReadRouter,
+    node: NodeId,
+    lane: Lane,
+    limit: usize,
+    read: &mut StaleRead,
+) -> Result<(), PeerError> {
+    let mut next = read.unchecked.start;
+    while next < read.unchecked.end {
+        let (batches, is_stale) = reads.peers().read_stored_lane(node, lane, next, limit as u64).await?;
+        match read.compare(&batches, is_stale) {
+            Some(end) if end > next => next = end,
+            _ => break,
+        }
+    }
+    Ok(())
+}
+
+/// The batches of a stale lane, and what other replicas have shown about them. Performs no I/O.
+struct StaleRead {
+    batches: Vec<LaneBatch>,
+    from: Offset,
+    /// The offsets that the purge covers, and that no up-to-date replica has returned yet.
+    unchecked: Range<Offset>,
+    removed: BTreeSet<Offset>,
+}
+
+fn has_committed_events(batch: &LaneBatch) -> bool {
+    batch.event_count > 0
+        && batch.transaction_status == TransactionStatus::Committed
+        && !batch.is_marker_or_aborted()
+}
+
+impl StaleRead {
+    fn new(batches: Vec<LaneBatch>, from: Offset, purge: LanePurge) -> Self {
+        let is_covered = |batch: &&LaneBatch| {
+            has_committed_events(batch)
+                && batch.next_offset() <= purge.before
+                && Hlc(batch.hlc).time() <= purge.newest_event_time
+        };
+        let start = batches.iter().find(is_covered).map_or(from, |first| first.base_offset);
+        let end = batches.iter().rfind(is_covered).map_or(from, LaneBatch::next_offset);
+        Self { batches, from, unchecked: start..end, removed: BTreeSet::new() }
+    }
+
+    /// Records the holes of another replica's read, and returns its end. Ignores a read of another history.
+    fn compare(&mut self, remote: &[LaneBatch], is_stale: bool) -> Option<Offset> {
+        let overlapping = |Range { start, end }: Range<Offset>| {
+            let later = &self.batches[self.batches.partition_point(|batch| batch.next_offset() <= start)..];
+            let end = end.min(self.unchecked.end);
+            later
+                .iter()
+                .take_while(move |batch| batch.base_offset < end)
+                .filter(|batch| has_committed_events(batch))
+        };
+        let differs = |other: &LaneBatch| {
+            has_committed_events(other)
+                && overlapping(other.base_offset..other.next_offset()).any(|local| local.hlc != other.hlc)
+        };
+        if remote.iter().any(differs) {
+            return None;
+        }
+        let mut checked_end = self.unchecked.start;
+        for other in remote {
+            let hole = other.hole();
+            for local in overlapping(hole.clone()) {
+                self.removed.extend(
+                    (local.base_offset.max(hole.start).0..local.next_offset().min(hole.end).0).map(Offset),
+                );
+            }
+            if !is_stale && other.previous_end() <= checked_end {
+                checked_end = checked_end.max(other.next_offset());
+            }
+        }
+        self.unchecked.start = checked_end;
+        remote.last().map(LaneBatch::next_offset)
+    }
+
+    /// Keeps all tombstones, because the values before them can be in the other replicas' gaps.
+    fn into_batches(mut self) -> Result<Vec<LaneBatch>, BatchError> {
+        let mut visible = Vec::with_capacity(self.batches.len());
+        for batch in self.batches {
+            if self.removed.range(batch.base_offset..batch.next_offset()).next().is_none() {
+                visible.push(batch);
+                continue;
+            }
+            let records = decode_batch(
+                clear_transactional_flag(batch.batch.clone()),
+                &BatchLimits::FOR_STORED_BATCHES,
+            )?;
+            for tombstone in records.filter(|record| record.event.value.is_none()) {
+                self.removed.remove(&tombstone.offset);
+            }
+            visible.extend(retain_events(&batch, self.from, |offset| !self.removed.contains(&offset))?);
+        }
+        Ok(visible)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_batch::{BatchBuilder, Codec, Event, with_offset_and_epoch};
+    use meridian_types::{LogEpoch, Timestamp};
+
+    use super::*;
+
+    /// Two values and a tombstone.
+    fn batch(base: u64, time: u64) -> LaneBatch {
+        let mut builder = BatchBuilder::new(Codec::None);
+        for value in [Some("a"), Some("b"), None] {
+            builder.push(&Event { value: value.map(Into::into), ..Event::default() }).unwrap();
+        }
+        let batch = with_offset_and_epoch(builder.build().unwrap(), Offset(base), LogEpoch(0));
+        LaneBatch {
+            event_count: 3,
+            hlc: Hlc::at(Timestamp(time)).0,
+            batch,
+            ..LaneBatch::gap_before(Offset(base))
+        }
+    }
+
+    fn hole(start: u64, end: u64) -> LaneBatch {
+        LaneBatch::filler(Offset(start)..Offset(end), 0, LogEpoch(0))
+    }
+
+    /// Returns the visible offsets, and whether more replicas are needed. The last batch was written after the rollback.
+    fn read(replicas: &[(Vec<LaneBatch>, bool)]) -> (Vec<u64>, bool) {
+        let purge = LanePurge { generation: 1, before: Offset(20), newest_event_time: Timestamp(5) };
+        let mut read = StaleRead::new(vec![batch(0, 1), batch(3, 2), batch(6, 9)], Offset::ZERO, purge);
+        for (batches, is_stale) in replicas {
+            read.compare(batches, *is_stale);
+        }
+        let (needs_more, batches) = (!read.unchecked.is_empty(), read.into_batches().unwrap());
+        assert!(crate::lane_read::is_complete(&batches, Offset::ZERO));
+        let events = batches.iter().filter(|batch| !batch.is_filler());
+        (events.flat_map(|batch| batch.base_offset.0..batch.next_offset().0).collect(), needs_more)
+    }
+
+    #[test]
+    fn holes_hide_values_but_neither_tombstones_nor_newer_events() {
+        assert_eq!(read(&[(vec![hole(0, 20)], false)]), (vec![2, 5, 6, 7, 8], false));
+    }
+
+    #[test]
+    fn holes_of_stale_replicas_add_up() {
+        let first = retain_events(&batch(0, 1), Offset::ZERO, |offset| offset.0 == 1).unwrap();
+        assert_eq!(
+            read(&[(first, true), (vec![batch(0, 1), hole(3, 20)], true)]),
+            (vec![1, 2, 5, 6, 7, 8], true)
+        );
+    }
+
+    #[test]
+    fn gaps_and_other_histories_prove_nothing() {
+        assert_eq!(read(&[(vec![hole(3, 20)], false)]), (vec![0, 1, 2, 5, 6, 7, 8], true));
+        assert_eq!(read(&[(vec![hole(0, 3), batch(3, 4)], false)]), (Vec::from_iter(0..9), true));
+    }
+}

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_storage::index::LaneState;
+use meridian_storage::index::{DeadBytes, LaneState};
 use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
 use meridian_storage::{FRAME_HEADER_BYTES, FrameHeader};
 use meridian_types::home::ORDER_PARTITION;

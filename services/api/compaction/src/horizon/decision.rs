@@ -245,8 +245,10 @@ impl StreamSurvey {
         let end_of_segment = |index: &usize| {
             let mut cursor = Cursor::start(current.stream);
             for &lane in self.shards.keys() {
-                let last = home.segments[..=*index].iter().rfind(|segment| segment.origin == lane.origin);
-                let end = last.map_or(Offset::ZERO, |segment| segment.end_offset(lane.partition));
+                let spans = home
+                    .spans(lane.partition)
+                    .filter(|span| span.segment_index <= *index && span.origin == lane.origin);
+                let end = spans.map(|span| span.lane_end).max().unwrap_or_default();
                 let end = self.without_lost_events(lane, end).max(offset_in(current, lane).min(end));
                 if end > Offset::ZERO {
                     cursor.set(lane.origin, lane.partition, end);

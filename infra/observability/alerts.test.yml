@@ -315,6 +315,15 @@ tests:
       - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="MeridianObjectDamaged"}', value: 1}]}
       - {expr: *firing, eval_time: 11m, exp_samples: []}
 
+  - name: MeridianTierDiverged
+    interval: 1m
+    input_series:
+      - {series: 'meridian_tier_diverged_lanes_total{instance="us-1"}', values: '0+0x4 1+0x70'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="MeridianTierDiverged"}', value: 1}]}
+      - {expr: *firing, eval_time: 66m, exp_samples: []}
+
   - name: MeridianBucketErasureOverdue
     interval: 1m
     input_series:

@@ -251,6 +251,13 @@ groups:
           summary: "{{ $labels.instance }} cannot repair {{ $value }} lost or damaged object(s) of stream {{ $labels.stream }}"
           runbook_url: docs/operate/runbook.md#meridianobjectdamaged
 
+      - alert: MeridianTierDiverged
+        expr: increase(meridian_tier_diverged_lanes_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} replaced tiered events in the last hour, after a disk rollback or a mirror repair"
+          runbook_url: docs/operate/runbook.md#meridiantierdiverged
+
       - alert: MeridianBucketErasureOverdue
         expr: meridian_tier_erasure_overdue_seconds > 0
         for: 15m

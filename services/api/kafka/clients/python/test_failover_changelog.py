@@ -18,7 +18,7 @@ CLICKS_PER_USER = 100
 
 def is_evicted(topic: str, region: str) -> bool:
     """Whether all of the topic's surviving events have left the region's disks."""
-    reports = json.loads(meridian(f"stream retention {topic} --json"))["regions"]
+    reports = json.loads(meridian(f"stream retention {topic} --json"))
     lanes = next(report["lanes"] for report in reports if report["region"] == region)
     local_starts = {lane["partition"]: lane.get("tiered", {}).get("local_first", 0) for lane in lanes}
     return all(record.offset < local_starts[record.partition] for record in read(region, topic))

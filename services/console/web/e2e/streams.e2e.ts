@@ -341,3 +341,23 @@ test('creates a stream without log compaction, and opts in', async () => {
   await page.getByText('Active', { exact: true }).waitFor();
   expect(errors).toEqual([]);
 });
+
+test('creates a tiered stream, and changes its local retention', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/streams`);
+  const dialog = page.getByRole('dialog');
+  await page.getByRole('button', { name: 'Create stream…' }).click();
+  await dialog.getByLabel('Name', { exact: true }).fill('history');
+  await dialog.getByLabel('Local retention time').fill('24');
+  await dialog.getByText('Enter a duration such as 1d').waitFor();
+  await dialog.getByLabel('Local retention time').fill('24h');
+  await dialog.getByRole('button', { name: 'Create', exact: true }).click();
+  await page.getByRole('columnheader', { name: 'Tiered size' }).waitFor();
+  expect(await a11yViolations(page)).toEqual([]);
+
+  await page.getByRole('button', { name: 'Edit…' }).first().click();
+  expect(await dialog.getByLabel('Local retention time').inputValue()).toBe('1d');
+  await dialog.getByLabel('Local retention size').fill('1GiB');
+  await dialog.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('definition').getByText('up to 1.0 GiB per lane').waitFor();
+  expect(errors).toEqual([]);
+});

@@ -31,6 +31,7 @@ test('formats usage in the unit of its meter', () => {
     formatQuantity('requests', 12_345n),
   ]).toEqual(['1.5 KiB', '-10 B', '12,345']);
   expect(formatQuantity('storage', 3600n << 30n)).toBe('1.0 GiB-hours');
+  expect(formatQuantity('tiered_storage', 7200n << 20n)).toBe('2.0 MiB-hours');
   expect(formatQuantity('storage', 7200n)).toBe('2 byte-hours');
   expect([0n, 1n, 5400n].map((seconds) => formatQuantity('streams', seconds))).toEqual([
     '0.0 stream-hours',

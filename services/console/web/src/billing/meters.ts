@@ -3,7 +3,15 @@
 import { formatBytes, formatCount } from '../text/format';
 import { groupDigits } from './decimal';
 
-export const METERS = ['ingress', 'egress', 'transfer', 'storage', 'streams', 'requests'] as const;
+export const METERS = [
+  'ingress',
+  'egress',
+  'transfer',
+  'storage',
+  'tiered_storage',
+  'streams',
+  'requests',
+] as const;
 
 export type Meter = (typeof METERS)[number];
 
@@ -12,6 +20,7 @@ const UNITS: Readonly<Record<string, string>> = {
   egress: 'bytes',
   transfer: 'bytes',
   storage: 'byte-seconds',
+  tiered_storage: 'byte-seconds',
   streams: 'stream-seconds',
   requests: 'requests',
 };
@@ -25,7 +34,7 @@ export function parseCount(text: string | undefined): bigint {
 /** Formats a rounded count with its unit: `1.5 GiB`, `2.0 MiB-hours`, `12 byte-hours`. */
 export function formatQuantity(meter: string, counted: bigint): string {
   if (counted < 0n) return `-${formatQuantity(meter, -counted)}`;
-  if (meter === 'storage')
+  if (UNITS[meter] === 'byte-seconds')
     return `${formatBytes((counted + HOUR - 1n) / HOUR).replace(/ B$/, ' byte')}-hours`;
   if (meter !== 'streams') return UNITS[meter] === 'bytes' ? formatBytes(counted) : formatCount(counted);
   const tenths = (counted * 10n + HOUR / 2n) / HOUR;
@@ -40,7 +49,7 @@ export function formatExactCount(meter: string, counted: string): string {
 /** Returns a meter's display name. An unknown meter is shown as it is. */
 export function meterLabel(meter: string): string {
   if (meter === 'transfer') return 'Cross-region transfer';
-  return Object.hasOwn(UNITS, meter) ? capitalise(meter) : meter;
+  return Object.hasOwn(UNITS, meter) ? capitalise(meter.replace('_', ' ')) : meter;
 }
 
 /** `ingress` → `Ingress`. */

@@ -29,6 +29,8 @@ import { formatDeletions } from './retention-status/deletion-preview';
 import { useDeletionPreview } from './retention-status/use-deletion-preview';
 import { labelsText, parseLabels, updateArgs } from './settings';
 import { useTenantArgs } from './tenants';
+import { isLocalRetentionValid } from './tiering';
+import { TieringFields } from './tiering-fields';
 
 export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () => void }) {
   const update = useRpcMutation(StreamService.method.updateStream);
@@ -77,6 +79,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
   const isReady =
     wholeNumberError(partitions) === undefined &&
     typeof parsedLabels !== 'string' &&
+    isLocalRetentionValid(parsedLabels) &&
     areCompactionTimesValid(parsedLabels, settings.labels) &&
     isRetentionValid &&
     minRegionsError(regions) === undefined;
@@ -152,6 +155,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
         </div>
       )}
       {mayDeleteEvents && <ErrorAlert apiError={losses.apiError} />}
+      <TieringFields value={labels} onChange={setLabels} />
       <MinRegionsField value={regions} onChange={setRegions} />
       {before.shards !== undefined && <PlacementFields value={placement} onChange={setPlacement} />}
       <CompactionFields value={labels} onChange={setLabels} />

@@ -9,17 +9,11 @@ import {
   timeMs,
   withLabel,
 } from './compaction';
-import { labelsText, parseLabels } from './settings';
+import { labelsText, validLabels } from './settings';
 
 /** Fields for the cleanup policy and log compaction. They edit the text of the labels field. */
 export function CompactionFields({ value, onChange }: { value: string; onChange: (value: string) => void }) {
-  // Skip the invalid lines, so that the fields stay in place while the user types a label.
-  const labels = Object.fromEntries(
-    value
-      .split('\n')
-      .map(parseLabels)
-      .flatMap((line) => (typeof line === 'string' ? [] : Object.entries(line))),
-  );
+  const labels = validLabels(value);
   const set = (key: string, text: string) => onChange(labelsText(withLabel(labels, key, text.trim())));
   const policy = cleanupPolicy(labels);
   return (

@@ -20,6 +20,8 @@ import { ageError, parseRetention, sizeError } from './retention';
 import { RetentionFields } from './retention-fields';
 import { createArgs, parseLabels } from './settings';
 import { useTenantArgs } from './tenants';
+import { isLocalRetentionValid } from './tiering';
+import { TieringFields } from './tiering-fields';
 import { UnconfirmedNodes } from './unconfirmed-nodes';
 
 /** How long the node may wait for other nodes to confirm a change. */
@@ -54,6 +56,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
     sizeError(size) === undefined &&
     minRegionsError(regions) === undefined &&
     typeof parsedLabels !== 'string' &&
+    isLocalRetentionValid(parsedLabels) &&
     areCompactionTimesValid(parsedLabels);
   const guarantees = { ...parseRetention(age, size), minRegions: parseMinRegions(regions) };
   const settings = isReady
@@ -124,6 +127,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       />
       <PartitionsField value={partitions} onChange={setPartitions} />
       <RetentionFields age={age} onAge={setAge} size={size} onSize={setSize} />
+      <TieringFields value={labels} onChange={setLabels} />
       <MinRegionsField value={regions} onChange={setRegions} />
       <PlacementFields value={placement} onChange={setPlacement} />
       <HomeFields value={home} onChange={setHome} />

@@ -21,6 +21,12 @@ export function parseLabels(text: string): Labels | string {
   return Object.fromEntries(labels);
 }
 
+/** Skips the invalid lines, so that the fields that edit labels stay in place while the user types one. */
+export function validLabels(text: string): Labels {
+  const lines = text.split('\n').map(parseLabels);
+  return Object.fromEntries(lines.flatMap((line) => (typeof line === 'string' ? [] : Object.entries(line))));
+}
+
 export function labelsText(labels: Labels): string {
   return Object.entries(labels)
     .map(([key, value]) => `${key}=${value}`)

@@ -25,6 +25,7 @@ import { RetentionPanel } from './retention-status/retention-panel';
 import { ClientsPanel } from './schemas/clients-panel';
 import { ContractPanel } from './schemas/contract-panel';
 import { StreamFrame } from './stream-frame';
+import { TieringPanel } from './tiering-panel';
 import { StreamFigures, TrafficPanel } from './traffic';
 
 const route = getRouteApi('/streams/$tenant/$stream');
@@ -57,6 +58,9 @@ export function StreamPage() {
           <CompactionPanel stream={stream} />
           <GapsPanel source={source} />
           <RetentionPanel source={source} />
+          {stream.tiering !== undefined && (
+            <TieringPanel source={source} status={stream.tiering} labels={stream.settings?.labels ?? {}} />
+          )}
           <ClientsPanel source={source} />
           {isStoredHere && <Sizes source={source} partitions={stream.settings?.partitions ?? 0} />}
         </>

@@ -1,8 +1,3 @@
-import type { Transport } from '@connectrpc/connect';
-import { useCallback, useMemo } from 'react';
-import { type CallOptions, call } from '../../api/calls';
-import { useEachRegion } from '../../cluster/use-each-region';
-import { ClusterService } from '../../gen/meridian/v1/cluster_pb';
 import { formatBytes, formatCount } from '../../text/format';
 import { formatLocalDate } from '../../text/timestamps';
 import { CommandLine } from '../../ui/command-line';
@@ -12,23 +7,12 @@ import { StatusBadge } from '../../ui/status-badge';
 import { Time } from '../../ui/time';
 import type { StreamRef } from '../events/subscription';
 import { useTenantArgs } from '../tenants';
-import { isNoteworthy, type RetentionRow, retentionRow } from './retention-row';
-
-const POLL_INTERVAL_MS = 15_000;
+import { isNoteworthy, type RetentionRow } from './retention-row';
+import { useRetentionRows } from './use-retention-rows';
 
 /** Shows a stream's retention in each region. Renders nothing if all regions retain everything forever. */
 export function RetentionPanel({ source: { tenant, stream } }: { source: StreamRef }) {
-  const makeRequest = useCallback(
-    async (transport: Transport, options: CallOptions) =>
-      retentionRow(
-        await call(transport, ClusterService.method.getRetention, { stream: { tenant, stream } }, options),
-      ),
-    [tenant, stream],
-  );
-  const { answers: responses } = useEachRegion(['kept', tenant, stream], makeRequest, {
-    refetchIntervalMs: POLL_INTERVAL_MS,
-  });
-  const rows = useMemo(() => responses.map(({ data }) => data), [responses]);
+  const rows = useRetentionRows({ tenant, stream });
   const tenantArgs = useTenantArgs(tenant);
   if (!rows.some(isNoteworthy)) return null;
   return (

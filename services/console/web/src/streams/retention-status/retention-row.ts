@@ -14,6 +14,8 @@ export interface RetentionRow {
   retention: string;
   events: bigint;
   bytes: bigint;
+  /** The part of `bytes` that is on the nodes' disks. */
+  localBytes: bigint;
   /** The time at which the oldest event was received, if there is one. */
   oldestMs: bigint | undefined;
   deletions: readonly PendingDeletion[];
@@ -39,6 +41,7 @@ export function retentionRow(response: GetRetentionResponse): RetentionRow {
     }),
     events: lanes.reduce((sum, { first, next }) => sum + countBetween(first, next), 0n),
     bytes: lanes.reduce((sum, lane) => sum + lane.bytes, 0n),
+    localBytes: lanes.reduce((sum, lane) => sum + (lane.tiered?.localBytes ?? lane.bytes), 0n),
     oldestMs: oldest(lanes),
     deletions: deletions(response),
     diskFullAtMs,

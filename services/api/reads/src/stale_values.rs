@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use meridian_batch::{BatchError, BatchLimits, clear_transactional_flag, decode_batch};
+use meridian_batch::{BatchError, BatchLimits, BatchView, clear_transactional_flag, decode_batch};
+use meridian_shard::LaneCompaction;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Hlc, Lane, NodeId, Offset};
 use meridian_wire::{ApiError, Reason};
@@ -22,6 +23,7 @@ use crate::residency::other_nodes_of_stream;
 
 /// Shorter than the timeout of a peer's request.
 const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
+const BYTES_PER_READ: usize = 1 << 20;
 
 /// Waits until this node knows of a purge. Before that, it could read values from a replaced manifest or a stale lane.
 ///
@@ -91,6 +93,43 @@ pub(crate) async fn read_without_stale_values(
     }
     let batches = run_blocking(move || Ok(read.into_batches())).await?;
     Ok((batches.map_err(|error| damaged_batch_error(lane, from, &error))?, end))
+}
+
+/// Removes from this node's replica what its reads hide. Unlike a pass of log compaction, this works after a divergence.
+///
+/// # Errors
+/// NOT_READY, DAMAGED.
+pub async fn remove_stale_values(reads: &ReadRouter, lane: Lane) -> Result<(), ApiError> {
+    let Some(purge) = LanePurge::covering(&reads.catalog().state(), lane, Offset::ZERO) else {
+        return Ok(());
+    };
+    if !is_replica_of(reads, lane) || !is_lane_stale(reads, lane).await? {
+        return Ok(());
+    }
+    let mut kept =
+        LaneCompaction { lane, before: Offset::ZERO, survivors: Default::default(), untouched: Vec::new() };
+    while kept.before < purge.before {
+        let (mut batches, _) = Box::pin(reads.read_local(lane, kept.before, BYTES_PER_READ)).await?;
+        batches.retain(|batch| kept.before < batch.next_offset() && batch.next_offset() <= purge.before);
+        if batches.is_empty() {
+            break;
+        }
+        for batch in batches {
+            if kept.before < batch.previous_end() {
+                kept.untouched.push(kept.before..batch.previous_end());
+            }
+            kept.before = batch.next_offset();
+            if BatchView::new(&batch.batch).is_ok_and(|view| !view.is_transactional() && !view.is_control()) {
+                kept.survivors.insert_range(batch.base_offset.0..kept.before.0);
+            } else if !batch.is_filler() {
+                kept.untouched.push(batch.base_offset..kept.before);
+            }
+        }
+    }
+    let result = Box::pin(reads.shard_host().compact_lanes(vec![kept])).await;
+    result.map(drop).map_err(|error| {
+        ApiError::new(Reason::NotReady, format!("cannot remove deleted keys from lane {lane}: {error}"))
+    })
 }
 
 async fn compare_with_replicas(

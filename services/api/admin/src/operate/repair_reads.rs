@@ -1,12 +1,13 @@
-//! Reads lanes for a mirror repair, which needs the diverged events that only a bucket still holds.
+//! Reads lanes for a mirror repair, which needs the diverged events that only a bucket still holds, and the mirrors' holes.
 
 use meridian_reads::excluded_commits::excluded_producer;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::peers::PeerError;
+use meridian_reads::stale_values::remove_stale_values;
 use meridian_region::{BatchOutcome, RemoteBatch, RemoteLaneReader};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Hlc, Lane, NodeId, Offset};
-use meridian_wire::{ApiError, Reason};
+use meridian_wire::{ApiError, Reason, v1};
 
 use crate::admin::Admin;
 
@@ -14,6 +15,28 @@ pub(super) fn remote_lane_reader(admin: Admin) -> Box<RemoteLaneReader> {
     Box::new(move |node, lane, from, max_bytes| {
         Box::pin(read_batches(admin.clone(), node, lane, from, max_bytes))
     })
+}
+
+/// A rewind discards holes that may be the last trace of purged tombstones, so the origin must copy them first.
+pub(super) async fn remove_stale_values_before_rewind(
+    admin: &Admin,
+    request: &v1::RepairMirrorsRequest,
+) -> Result<(), ApiError> {
+    let is_published = |repair: &v1::MirrorRepair| {
+        repair.phase() == v1::mirror_repair::Phase::Published && !repair.is_simulated
+    };
+    if request.dry_run || !request.shards.iter().all(is_published) {
+        return Ok(());
+    }
+    for repair in &request.shards {
+        for row in &repair.lanes {
+            let lane = Lane::try_from(&row.lane.unwrap_or_default())?;
+            if lane.origin == admin.reads().shard_host().local_origin() {
+                Box::pin(remove_stale_values(admin.reads(), lane)).await?;
+            }
+        }
+    }
+    Ok(())
 }
 
 async fn read_batches(

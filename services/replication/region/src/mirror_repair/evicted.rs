@@ -57,6 +57,14 @@ impl EvictedEvents<'_> {
     ) -> Result<Option<Vec<(Frame, BatchOutcome)>>, ApiError> {
         let (mirrors, is_mirror) = (self.nodes_by_region(&repair.copies), repair.phase() == Phase::Mirrors);
         let sources = if is_mirror { mirrors.clone() } else { vec![vec![self.leader]] };
+        // A mirror's checkpoint can hide the last common frame. The origin must not repeat the values that it replaces.
+        for row in repair.lanes.iter_mut().filter(|row| !is_mirror && row.copied_offset.is_none()) {
+            let lane = Lane::try_from(&row.lane.unwrap_or_default())?;
+            if self.catalog.compaction_horizon(lane.stream).is_some() {
+                row.copied_offset = Some(self.end_common_to_all(&mirrors, lane).await?.0);
+                return Ok(Some(Vec::new()));
+            }
+        }
         for (lane, (evicted_end, header)) in self.tiered_lanes(frames) {
             let wire_lane = Some(v1::Lane::from(lane));
             if is_mirror && repair.lanes.iter().all(|row| row.lane != wire_lane) {
@@ -66,11 +74,7 @@ impl EvictedEvents<'_> {
             }
             let Some(row) = repair.lanes.iter_mut().find(|row| row.lane == wire_lane) else { continue };
             let Some(from) = row.copied_offset.map(Offset) else {
-                let mut common_end = Offset(u64::MAX);
-                for nodes in &mirrors {
-                    common_end = self.common_end(nodes, lane, common_end).await?;
-                }
-                row.copied_offset = Some(common_end.0);
+                row.copied_offset = Some(self.end_common_to_all(&mirrors, lane).await?.0);
                 return Ok(Some(Vec::new()));
             };
             if from >= evicted_end {
@@ -149,6 +153,14 @@ impl EvictedEvents<'_> {
             }
         }
         result
+    }
+
+    async fn end_common_to_all(&self, mirrors: &[Vec<NodeId>], lane: Lane) -> Result<Offset, ApiError> {
+        let mut end = Offset(u64::MAX);
+        for nodes in mirrors {
+            end = self.common_end(nodes, lane, end).await?;
+        }
+        Ok(end)
     }
 
     /// Returns the end of the last batch before `limit` that the origin shares with a mirror.

@@ -17,6 +17,7 @@ mod schema_transfer;
 mod schemas;
 mod search;
 mod sinks;
+mod tiering;
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};

@@ -9,7 +9,9 @@ use super::{Labels, Setting};
 /// How much of a tiered stream stays on the nodes' disks. An uploaded event is evicted once it exceeds either limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TieringPolicy {
+    /// `None` if only the total retention applies.
     pub max_local_age: Option<Duration>,
+    /// `None` if only the total retention applies.
     pub max_local_bytes_per_lane: Option<u64>,
 }
 

@@ -167,7 +167,9 @@ fn tiering_memory_bytes(tiering: &TieringSection) -> u64 {
         return 0;
     }
     // Reads count towards the cache, and hold both the ciphertext and the plaintext while they decrypt.
-    tiering.cache_bytes.0.saturating_mul(2).saturating_add(tiering.segment_bytes.0.saturating_mul(4))
+    let read_bytes = tiering.cache_bytes.0.saturating_mul(2);
+    // Each of four workers holds four copies of a segment that it rewrites, and one batch of the maximum size.
+    read_bytes.saturating_add(4 * (4 * tiering.segment_bytes.0 + (8 << 20)))
 }
 
 #[cfg(test)]
@@ -191,7 +193,7 @@ mod tests {
         assert_eq!(memory_bound_increase(&|c| c.limits.latest_by_key_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.group_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.internal.key_table_bytes += 10), 10);
-        assert_eq!(memory_bound_increase(&|c| c.tiering.url = Some("x".into())), 256 << 20);
+        assert_eq!(memory_bound_increase(&|c| c.tiering.url = Some("x".into())), 416 << 20);
         assert_eq!(memory_bound_increase(&|c| c.limits.tail_bytes.0 += 10), 10);
         assert_eq!(memory_bound_increase(&|c| c.limits.index_memory_bytes.0 += 10), 10);
         assert_eq!(

@@ -58,7 +58,7 @@ impl Default for TieringSection {
             credentials_file: None,
             endpoint: None,
             region: None,
-            segment_bytes: ByteSize::from_mib(32),
+            segment_bytes: ByteSize::from_mib(16),
             upload_within: ConfigDuration::from_millis(600_000),
             cache_bytes: ByteSize::from_mib(64),
             request_timeout: ConfigDuration(DEFAULT_REQUEST_TIMEOUT),

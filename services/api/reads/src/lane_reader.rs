@@ -11,6 +11,7 @@ use futures::FutureExt as _;
 use meridian_storage::index::TransactionStatus;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_types::{Lane, Offset, StreamId};
+use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -95,7 +96,7 @@ impl LaneReader<'_> {
     async fn read_local(&self) -> Result<Option<(LaneRead, Option<LocalGap>)>, PeerError> {
         let read = match (self.read_within_budget(self.source).await, self.remote_ranges_cache) {
             (Err(PeerError::Rejected(error)), Some(cache)) if is_tier_error(&error) => {
-                self.read_other_copy(cache).boxed().await.map_err(|()| PeerError::Rejected(error))?
+                self.read_other_copy(cache, error).boxed().await?
             }
             (read, _) => read?,
         };
@@ -116,14 +117,19 @@ impl LaneReader<'_> {
         Ok(Some(((batches, end, memory), gap)))
     }
 
-    /// Reads from another region what this region's bucket has failed to return.
-    async fn read_other_copy(&self, cache: &RemoteRangesCache) -> Result<Option<LaneRead>, ()> {
+    /// Reads from another region what this region's bucket has failed to return, or else returns its `error`.
+    pub async fn read_other_copy(
+        &self,
+        cache: &RemoteRangesCache,
+        error: ApiError,
+    ) -> Result<Option<LaneRead>, PeerError> {
         let Self { read_router, lane, start_offset, max_bytes, .. } = *self;
         let ranges = &cache.get(read_router, lane.stream).await;
         self.with_memory(|| async move {
             read_from_other_copy(read_router, ranges, lane, start_offset, max_bytes).await.ok_or(())
         })
         .await
+        .map_err(|()| PeerError::Rejected(error))
     }
 
     async fn fill_gap(

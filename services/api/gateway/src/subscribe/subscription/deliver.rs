@@ -28,6 +28,7 @@ use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged_batch_error, to_rea
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
+use meridian_reads::tier::errors::is_tier_error;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
@@ -465,7 +466,17 @@ impl Subscription {
             holds_memory_permit: false,
         };
         let mut gap = self.gaps_read_remotely.remove(&lane);
-        let read_result = self.with_keepalive(out, reader.read(&mut gap)).await?;
+        let read_result = match self.with_keepalive(out, reader.read(&mut gap)).await? {
+            // A reader without a start offset fills no gaps, but still needs what this region's bucket holds.
+            Err(PeerError::Rejected(error))
+                if is_tier_error(&error)
+                    && reader.remote_ranges_cache.is_none()
+                    && self.can_read_remote() =>
+            {
+                self.with_keepalive(out, Box::pin(reader.read_other_copy(&holdings, error))).await?
+            }
+            read_result => read_result,
+        };
         self.gaps_read_remotely.extend(gap.map(|gap| (lane, gap)));
         match (read_result, source) {
             (Ok(None), _) => {

@@ -81,6 +81,22 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["tonic", "prost", "openraft", "axum", "hyper-util", "tower"],
     },
     LayerRule {
+        crate_name: "meridian-bucket",
+        allowed_crates: &["meridian-files", "meridian-tls"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum"],
+    },
+    LayerRule {
+        crate_name: "meridian-segments",
+        allowed_crates: &[
+            "meridian-batch",
+            "meridian-bucket",
+            "meridian-files",
+            "meridian-storage",
+            "meridian-types",
+        ],
+        forbidden_libraries: &["rocksdb", "openraft", "axum"],
+    },
+    LayerRule {
         crate_name: "meridian-metadata",
         allowed_crates: &[
             "meridian-types",
@@ -172,6 +188,8 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-reads",
         allowed_crates: &[
+            "meridian-bucket",
+            "meridian-segments",
             "meridian-batch",
             "meridian-metadata",
             "meridian-mirror",
@@ -272,6 +290,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-compaction",
         allowed_crates: &[
+            "meridian-segments",
             "meridian-batch",
             "meridian-gateway",
             "meridian-metadata",
@@ -323,6 +342,24 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-wire",
         ],
         forbidden_libraries: &["rocksdb", "openraft"],
+    },
+    LayerRule {
+        crate_name: "meridian-tiering",
+        allowed_crates: &[
+            "meridian-batch",
+            "meridian-bucket",
+            "meridian-compaction",
+            "meridian-gateway",
+            "meridian-metadata",
+            "meridian-reads",
+            "meridian-region",
+            "meridian-segments",
+            "meridian-storage",
+            "meridian-transport",
+            "meridian-types",
+            "meridian-wire",
+        ],
+        forbidden_libraries: &["rocksdb", "openraft", "axum"],
     },
     LayerRule {
         crate_name: "meridian-admin",
@@ -379,6 +416,9 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-node",
         allowed_crates: &[
+            "meridian-bucket",
+            "meridian-segments",
+            "meridian-tiering",
             "meridian-oidc",
             "meridian-types",
             "meridian-files",
@@ -431,6 +471,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-backup",
         allowed_crates: &[
+            "meridian-bucket",
             "meridian-types",
             "meridian-tls",
             "meridian-batch",
@@ -521,7 +562,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
     },
     LayerRule {
         crate_name: "meridian-dev",
-        allowed_crates: &["meridian-files", "meridian-node", "meridian-tls", "meridian-types"],
+        allowed_crates: &[
+            "meridian-segments",
+            "meridian-files",
+            "meridian-node",
+            "meridian-tls",
+            "meridian-types",
+        ],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
     },
     LayerRule {
@@ -704,6 +751,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-benches",
         allowed_crates: &[
+            "meridian-bucket",
             "meridian-wan",
             "meridian-types",
             "meridian-tls",

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use meridian_metadata::catalog::{BillingChange, Catalog, RateCardRow, check_name};
+use meridian_metadata::catalog::{BillingChange, Catalog, FeatureLevel, RateCardRow, check_name};
 use meridian_rating::{Meter, RateCard};
-use meridian_types::{FeatureLevel, listed};
+use meridian_types::listed;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::proposals::{retry_on_conflict, retryable_error};

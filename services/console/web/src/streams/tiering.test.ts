@@ -3,6 +3,7 @@ import { expect, test } from 'vitest';
 import { GetRetentionResponseSchema } from '../gen/meridian/v1/cluster_pb';
 import { RegionTierSchema } from '../gen/meridian/v1/streams_pb';
 import { retentionRow } from './retention-status/retention-row';
+import type { Labels } from './settings';
 import {
   describeLocalRetention,
   describeTier,
@@ -30,7 +31,7 @@ test.each(['7', '-1d', '1GiB', '9223372036854775808ms'])('rejects the local rete
 });
 
 test('describes the local retention', () => {
-  const labels = [{}, { [AGE.key]: UNLIMITED }, { [AGE.key]: UNLIMITED, [SIZE.key]: '2048' }];
+  const labels: Labels[] = [{}, { [AGE.key]: UNLIMITED }, { [AGE.key]: UNLIMITED, [SIZE.key]: '2048' }];
   expect(labels.map(describeLocalRetention)).toEqual([
     'none: new events are not uploaded',
     'same as the total retention',

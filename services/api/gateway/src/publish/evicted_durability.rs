@@ -48,14 +48,7 @@ pub(super) async fn await_evicted_event(
         regions.push(name);
     }
     let missing_regions = min_regions.saturating_sub(regions.len() as u32);
-    Ok(Some(v1::Position {
-        lane: Some(lane.into()),
-        offset: offset.0,
-        hlc,
-        regions,
-        missing_regions,
-        ..Default::default()
-    }))
+    Ok(Some(v1::Position { lane: Some(lane.into()), offset: offset.0, hlc, regions, missing_regions }))
 }
 
 async fn has_event(reads: &ReadRouter, region: RegionId, (lane, offset): (Lane, Offset), hlc: u64) -> bool {

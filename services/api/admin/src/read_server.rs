@@ -298,7 +298,10 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         let includes_stale_values = request.includes_stale_values;
         if includes_stale_values
-            && !is_replica_of(admin.reads(), Lane::try_from(&request.lane.unwrap_or_default())?)
+            && !is_replica_of(
+                admin.reads(),
+                Lane::try_from(&request.lane.unwrap_or_default()).map_err(ApiError::from)?,
+            )
         {
             let empty = v1::ReadLaneResponse { end: Some(0), ..Default::default() };
             return Ok(Response::new(futures::stream::iter([Ok(empty)]).boxed()));

@@ -11,6 +11,7 @@ mod error;
 mod figures;
 mod flights;
 mod groups;
+mod history;
 mod jetstream;
 mod kafka;
 mod latency;
@@ -145,9 +146,13 @@ struct Args {
     /// that factor, except for the number of streams.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     survival: Option<f64>,
+    /// Runs the suite for log compaction and tiered storage instead of the standard benchmarks: table, cleaner, cold and
+    /// partition. A PART below 1 scales the workload down by that factor.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    history: Option<f64>,
     /// Runs the soak test for MINUTES instead of the standard benchmarks. Its chart is written next to --out, or to
     /// soak.svg.
-    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
+    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
     soak: Option<f64>,
     /// Lists the benchmarks and their cases.
     #[arg(long)]
@@ -311,6 +316,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
         .or(args.schemas)
         .or(args.ordered)
         .or(args.survival)
+        .or(args.history)
         .or(args.soak)
     {
         let report = match (args.groups, args.queues, args.kafka) {
@@ -322,6 +328,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
             _ if args.schemas.is_some() => Box::pin(schemas::measure(scale, &args.only, dir)).await?,
             _ if args.ordered.is_some() => Box::pin(ordered::measure(scale, &args.only, dir)).await?,
             _ if args.survival.is_some() => Box::pin(survival::measure(scale, &args.only, dir)).await?,
+            _ if args.history.is_some() => Box::pin(history::measure(scale, &args.only, dir)).await?,
             _ if args.soak.is_some() => {
                 let chart_path = args.out.clone().unwrap_or_else(|| "soak".into()).with_extension("svg");
                 Box::pin(soak::measure(scale, dir, &chart_path)).await?

@@ -82,7 +82,7 @@ pub fn crate_dir() -> PathBuf {
 }
 
 /// Runs a fetch script, whose last line of output is the path of what it fetched.
-fn run_fetch_script(script: &Path) -> Result<PathBuf, BenchError> {
+pub fn run_fetch_script(script: &Path) -> Result<PathBuf, BenchError> {
     eprintln!("fetching by {}", script.display());
     let output = Command::new(script)
         .stderr(Stdio::inherit())

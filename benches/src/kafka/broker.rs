@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
+use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
 use rdkafka::client::DefaultClientContext;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::types::RDKafkaErrorCode;
@@ -82,6 +82,23 @@ impl BrokerClient {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Sets these configs of a topic, and resets all others.
+    pub async fn replace_topic_configs(
+        &self,
+        topic: &str,
+        configs: &[(&str, &str)],
+    ) -> Result<(), BenchError> {
+        let change = AlterConfig {
+            specifier: ResourceSpecifier::Topic(topic),
+            entries: configs.iter().copied().collect(),
+        };
+        let options = AdminOptions::new().request_timeout(Some(JVM_START_STOP_TIMEOUT));
+        let results = self.admin.alter_configs(&[change], &options).await?;
+        results.into_iter().try_for_each(|result| {
+            result.map(drop).map_err(|(_, code)| topic_error((topic.to_owned(), code)))
+        })
     }
 
     pub async fn delete_topic(&self, topic: &str) -> Result<(), BenchError> {

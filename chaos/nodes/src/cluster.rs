@@ -15,6 +15,7 @@ use rand::seq::SliceRandom as _;
 use tokio::sync::{Barrier, Notify, SetOnce};
 use tokio::time::{Instant, sleep};
 
+use crate::buckets::Buckets;
 use crate::node::Node;
 use crate::plan::{Plan, WITNESS_REGION};
 use crate::report::{Failure, Report};
@@ -30,6 +31,7 @@ const OWNER_KEY_FILE: &str = "owner.key";
 pub struct Cluster {
     pub plan: Plan,
     pub nodes: Vec<Node>,
+    pub buckets: Buckets,
     pub report: RefCell<Report>,
     /// The workloads and the steps wait here for each other.
     pub prepared: Barrier,
@@ -84,6 +86,7 @@ impl Cluster {
             nodes: Node::all_of(&plan),
             prepared: Barrier::new(plan.workloads.len() + 1),
             plan,
+            buckets: Buckets::default(),
             report: RefCell::default(),
             healed_at: SetOnce::new(),
             finished_workloads: Cell::default(),

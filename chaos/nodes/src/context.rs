@@ -118,8 +118,9 @@ impl Context {
             StreamKind::Home => format!("--home {home}"),
             StreamKind::Ordered => format!("--home {home} --order global"),
         };
+        let tiering = plan.tiering.as_ref().map_or("", |options| options.stream_flag());
         let args = format!(
-            "stream create {name} --partitions {partitions} --min-regions {} {kind} {flags}",
+            "stream create {name} --partitions {partitions} --min-regions {} {kind} {tiering} {flags}",
             plan.min_regions
         );
         self.command(home, &args).await?;

@@ -3,15 +3,16 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::{join, join_all, try_join_all};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
 use crate::context::Context;
+use crate::plan::tiering::WARM_UP_MS;
 use crate::plan::{FAULT_PERIOD_MS, Plan};
 use crate::report::{Failure, Report};
 use crate::violation::Violation;
-use crate::{rounds, steps, workloads};
+use crate::{bucket_server, rounds, steps, workloads};
 
 #[tokio::main(flavor = "current_thread")]
 pub async fn run(plan: Plan, log_level: &str) -> Report {
@@ -20,6 +21,7 @@ pub async fn run(plan: Plan, log_level: &str) -> Report {
         cluster.install(log_level).await?;
         tokio::select! {
             biased;
+            violation = Box::pin(bucket_server::serve(&cluster)) => Err(violation),
             violation = cluster.keep_nodes_running() => Err(violation),
             result = run_plan(&cluster) => result,
         }
@@ -41,12 +43,16 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     let steps = async {
         cluster.prepared.wait().await;
         let steps = async {
+            if cluster.plan.tiering.is_some() {
+                sleep(Duration::from_millis(WARM_UP_MS)).await;
+            }
             if cluster.plan.survives {
                 Box::pin(rounds::run(cluster)).await;
             } else {
                 join_all(cluster.plan.steps.iter().map(|step| steps::run(cluster, step))).await;
             }
         };
+        let steps = Box::pin(join(steps, bucket_server::run_faults(cluster)));
         tokio::join!(steps, sleep(Duration::from_millis(FAULT_PERIOD_MS)));
         cluster.add_to_timeline("all faults have ended");
         cluster.healed_at.set(Instant::now()).expect("the faults end once");
@@ -54,7 +60,9 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     };
     let workloads = try_join_all((0..cluster.plan.workloads.len()).map(|index| run_workload(cluster, index)));
     tokio::try_join!(steps, workloads)?;
-    Box::pin(workloads::disks::run(&Context::new(Rc::clone(cluster), 0))).await
+    let context = &Context::new(Rc::clone(cluster), 0);
+    Box::pin(workloads::tiering::run(context)).await?;
+    Box::pin(workloads::disks::run(context)).await
 }
 
 /// Fails only if the workload gives up early, because the others may then be waiting for it.

@@ -1,5 +1,7 @@
 //! Simulates clusters of unmodified `meridian` processes. See docs/internals/simulation.md.
 
+mod bucket_server;
+mod buckets;
 mod cluster;
 mod context;
 mod driver;

@@ -2,12 +2,14 @@
 
 use std::cell::Cell;
 use std::fmt::Write as _;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
 use meridian_sim_hosts::control::{self, Exit, Fault, Host, ProcessId};
 
+use crate::buckets::BUCKET_PORT;
 use crate::plan::storage::Damage;
 use crate::plan::{Plan, WITNESS_REGION, Workload};
 
@@ -15,6 +17,9 @@ pub const ADMIN_PORT: u16 = 7601;
 pub const KAFKA_PORT: u16 = 9092;
 /// The region that [`Workload::Regions`] adds. Its node and that node's replacement are held until they are needed.
 pub const SPARE_REGION: &str = "spare";
+pub const BUCKET_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+/// The Base64 digits that fill the initial master key and its replacement.
+pub const MASTER_KEYS: [char; 2] = ['1', '2'];
 const BLOCK_BYTES: usize = 4096;
 /// Starts the block that follows a volume's last round.
 const END_MARKER: &[u8] = b"ENDOFLOG";
@@ -106,7 +111,7 @@ impl Node {
         format!("{}.log", self.name()).into()
     }
 
-    /// All timeouts keep their defaults.
+    /// All timeouts keep their defaults, except for the bucket's.
     pub fn write_config(&self, plan: &Plan, nodes: &[Self], log_level: &str) -> io::Result<()> {
         let (Self { id, region, host, .. }, Plan { authentication, shards_per_region, .. }) = (self, plan);
         let advertised = if self.is_founder() {
@@ -115,7 +120,7 @@ impl Node {
             format!(", advertise_peer = 'http://{host}:7501', advertise_client = '{}'", self.endpoint())
         };
         let scrub = if plan.storage.scrubs { ", scrub_every = '2s'" } else { "" };
-        let cleanup = if plan.runs(Workload::Compaction) {
+        let cleanup = if plan.runs(Workload::Compaction) || plan.tiering.is_some() {
             ", retention_check_every = '1s', dropped_leaves_within = '10s'"
         } else {
             ""
@@ -141,7 +146,35 @@ impl Node {
             let _ = writeln!(config, "[[cluster.nodes]]\nid = {id}\nregion = '{region}'\n{addresses}");
         }
         fs::create_dir(host.to_string())?;
+        if let Some(options) = plan.tiering.as_ref().filter(|_| *region != WITNESS_REGION) {
+            let cache = if options.has_cache { "" } else { "cache_bytes = '0B'" };
+            let _ = writeln!(
+                config,
+                "[tiering]\nurl = 's3://{region}'\nendpoint = 'http://{}:{BUCKET_PORT}'\nregion = '{region}'\n\
+                 key_file = 'master.key'\ncredentials_file = 'credentials'\n\
+                 upload_within = '1s'\nrequest_timeout = '{BUCKET_REQUEST_TIMEOUT:?}'\n{cache}",
+                Host::LOCALHOST
+            );
+            self.write_master_keys(&MASTER_KEYS[..1])?;
+            self.write_secret(
+                "credentials",
+                "AWS_ACCESS_KEY_ID=simulated\nAWS_SECRET_ACCESS_KEY=simulated\n",
+            )?;
+        }
         fs::write(self.config_path(), config)
+    }
+
+    /// Each key starts with the region's name, so that no region can decrypt another's objects.
+    pub fn write_master_keys(&self, digits: &[char]) -> io::Result<()> {
+        let keys =
+            digits.iter().map(|digit| format!("{:A<8}{}A=\n", self.region, digit.to_string().repeat(34)));
+        self.write_secret("master.key", &String::from_iter(keys))
+    }
+
+    fn write_secret(&self, name: &str, text: &str) -> io::Result<()> {
+        let path = format!("{}/{name}", self.host);
+        fs::write(&path, text)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o600))
     }
 
     /// A node may refuse to run on a damaged database, or without any volume file. The other nodes must then serve

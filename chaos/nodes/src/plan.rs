@@ -2,6 +2,7 @@
 
 pub mod storage;
 mod survival;
+pub mod tiering;
 
 use std::fmt;
 
@@ -11,6 +12,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
 use self::storage::StorageOptions;
+use self::tiering::TieringOptions;
 
 pub const WITNESS_REGION: &str = "witness";
 pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
@@ -50,6 +52,8 @@ pub struct Plan {
     pub preferred_regions: Vec<String>,
     #[serde(default)]
     pub storage: StorageOptions,
+    /// Gives each region a bucket, and the workloads' streams a local retention.
+    pub tiering: Option<TieringOptions>,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -228,6 +232,7 @@ impl Plan {
             survives: false,
             preferred_regions: Vec::new(),
             storage: StorageOptions::default(),
+            tiering: None,
             mutant: None,
         };
         if matches!(regions, 2 | 3) && random.random_bool(0.1) {
@@ -262,6 +267,7 @@ impl Plan {
         }
         plan.majority_lease = seed % 5 == 2 && plan.can_survive() && plan.runs(Workload::Queue);
         plan.storage = StorageOptions::pick(&plan);
+        plan.tiering = TieringOptions::pick(&plan);
         // These come last and use no random choice, so that they do not change the rest of the plan. Mutants need
         // the plans with one workload.
         if plan.workloads.len() > 1 && plan.runs(Workload::Queue) && plan.can_restrict_regions() {
@@ -388,7 +394,13 @@ impl Plan {
     pub fn mentions(&self, text: &str) -> bool {
         let heading = self.to_string();
         let (_seed, settings) = heading.split_once(':').expect("the heading starts with the seed");
-        settings.contains(text) || self.steps.iter().any(|step| step.to_string().contains(text))
+        settings.contains(text)
+            || self.steps.iter().any(|step| step.to_string().contains(text))
+            || self
+                .tiering
+                .iter()
+                .flat_map(|options| &options.faults)
+                .any(|step| step.to_string().contains(text))
     }
 
     pub fn region_names(&self) -> &'static [&'static str] {
@@ -430,6 +442,7 @@ impl Plan {
         }
         self.validate_survival()?;
         self.storage.validate(self)?;
+        self.tiering.iter().try_for_each(|options| options.validate(self))?;
         let exists = |step: &&Step| {
             let has_region = |name: &str| {
                 self.region_names().contains(&name) || (self.survives && survival::ROLES.contains(&name))
@@ -447,16 +460,23 @@ impl Plan {
         }
     }
 
-    /// Removes workloads and steps, one at a time, for as long as the plan still fails.
+    /// Removes bucket faults, workloads and steps, one at a time, for as long as the plan still fails.
     pub fn shrink<E>(mut self, mut fails: impl FnMut(&Self) -> Result<bool, E>) -> Result<Self, E> {
-        let size = |plan: &Self| plan.steps.len() + plan.workloads.len();
+        let size = |plan: &Self| {
+            plan.steps.len()
+                + plan.workloads.len()
+                + plan.tiering.as_ref().map_or(0, |options| options.faults.len())
+        };
         loop {
             let size_before = size(&self);
             for index in (0..size_before).rev() {
                 let mut smaller = self.clone();
-                match index.checked_sub(self.steps.len()) {
-                    Some(index) => _ = smaller.workloads.remove(index),
-                    None => _ = smaller.steps.remove(index),
+                match (index.checked_sub(self.steps.len()), &mut smaller.tiering) {
+                    (Some(index), Some(options)) if index >= self.workloads.len() => {
+                        options.faults.remove(index - self.workloads.len());
+                    }
+                    (Some(index), _) => _ = smaller.workloads.remove(index),
+                    (None, _) => _ = smaller.steps.remove(index),
                 }
                 if !smaller.workloads.is_empty() && fails(&smaller)? {
                     self = smaller;
@@ -489,6 +509,7 @@ impl fmt::Display for Plan {
             .chain(self.storage.labels())
             .filter(|(is_on, _)| *is_on)
             .try_for_each(|(_, option)| write!(f, ", {option}"))?;
+        self.tiering.iter().try_for_each(|options| write!(f, ", {options}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }

@@ -108,7 +108,7 @@ impl Run {
             },
             environment: plan.mutant.iter().map(|name| format!("{}={name}", NodeMutant::VARIABLE)).collect(),
             resolution: Duration::from_millis(plan.resolution_ms),
-            max_simulated_time: Duration::from_secs(600),
+            max_simulated_time: Duration::from_secs(900),
             intercepts_reads: plan.storage.damage == Damage::UnreadableSectors,
             trace_file: options.trace.clone(),
         };

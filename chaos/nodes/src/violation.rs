@@ -65,6 +65,17 @@ pub enum Invariant {
     RegionsKeepTheSameSurvivors,
     /// Superseded, deleted and aborted values of a compacted stream leave every node's files.
     RemovedValuesAreErased,
+    /// Without faults, events beyond the local retention leave every node's files.
+    TieredEventsLeaveDisks,
+    /// Evicted events are readable by offset and time over both protocols. A bucket's fault causes only retriable errors.
+    TieredEventsAreReadable,
+    PublishesIgnoreBuckets,
+    BucketsHoldNoPlaintext,
+    ObjectsAreImmutable,
+    /// Buckets lose their orphans, trimmed events, deleted streams, and the streams that leave their region.
+    DeletedDataLeavesBuckets,
+    /// A region copies the tiered events that it lacks from another region.
+    GapsAreHealed,
     /// A backup has every event that its region had acknowledged or mirrored when the backup started.
     BackupsAreComplete,
     /// A restore adds no duplicates, and preserves timestamps, partitions and the order within a partition.

@@ -6,17 +6,19 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
+use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, FetchRequest, GroupId, HeartbeatRequest,
-    JoinGroupRequest, OffsetFetchRequest, SyncGroupRequest, consumer_protocol_assignment,
+    JoinGroupRequest, ListOffsetsRequest, OffsetFetchRequest, SyncGroupRequest, consumer_protocol_assignment,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
 
 use super::{Client, Error, Target, TopicPartition, first_error};
 
+pub const EARLIEST_TIMESTAMP: i64 = -2;
 pub(super) const INSTANCE_ID: &str = "instance";
 const SESSION_TIMEOUT_MS: i32 = 6_000;
 const FETCH_WAIT_MS: i32 = 2_000;
@@ -27,6 +29,19 @@ const BATCH_PREFIX_BYTES: usize = 12;
 const LAST_OFFSET_DELTA_POSITION: usize = 23;
 
 impl Client<'_> {
+    /// Returns the offset of the first event with at least this timestamp.
+    pub async fn list_offset(&mut self, partition: &TopicPartition, timestamp: i64) -> Result<i64, Error> {
+        let query =
+            ListOffsetsPartition::default().with_partition_index(partition.index).with_timestamp(timestamp);
+        let topic =
+            ListOffsetsTopic::default().with_name(partition.topic_name()).with_partitions(vec![query]);
+        let request = ListOffsetsRequest::default().with_replica_id((-1).into()).with_topics(vec![topic]);
+        let response = self.request(Target::Leader(partition.clone()), 6, &request, |response| {
+            response.topics[0].partitions[0].error_code
+        });
+        Ok(response.await?.topics[0].partitions[0].offset)
+    }
+
     /// Returns the offsets and values of the next committed events, and advances `position`.
     pub async fn fetch(
         &mut self,

@@ -17,7 +17,7 @@ use kafka_protocol::protocol::{Request, StrBytes};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::connection::Connection;
-pub use self::consumer::Member;
+pub use self::consumer::{EARLIEST_TIMESTAMP, Member};
 pub use self::producer::Producer;
 use crate::context::Context;
 

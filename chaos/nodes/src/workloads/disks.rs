@@ -56,7 +56,7 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     Ok(())
 }
 
-async fn in_time(
+pub async fn in_time(
     context: &Context,
     invariant: Invariant,
     what: &str,
@@ -101,7 +101,7 @@ async fn check_repair(context: &Context, node: &Node) -> Result<(), Violation> {
     Ok(())
 }
 
-async fn fetch_metrics(node: &Node) -> io::Result<String> {
+pub async fn fetch_metrics(node: &Node) -> io::Result<String> {
     let mut connection = TcpStream::connect(SocketAddr::from((node.host, ADMIN_PORT))).await?;
     connection.write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n").await?;
     let mut response = String::new();

@@ -157,7 +157,8 @@ async fn subscribe(
     reading: &mut Reading,
     should_stop: &impl Fn(&Reading) -> bool,
 ) -> Result<(), ConsumeError> {
-    let from = reading.cursor.clone().map_or(StartFrom::Start, StartFrom::Cursor);
+    let start = reading.start_time.map_or(StartFrom::Start, StartFrom::Time);
+    let from = reading.cursor.clone().map_or(start, StartFrom::Cursor);
     let mut options = ConsumerOptions { from, ..ConsumerOptions::default() };
     if reading.is_slow {
         options.credit_bytes = SLOW_READER_CREDIT_BYTES;

@@ -14,6 +14,7 @@ mod queue;
 mod regions;
 mod restore;
 mod retention;
+pub mod tiering;
 mod writer;
 
 use crate::context::Context;

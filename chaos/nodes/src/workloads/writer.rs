@@ -90,10 +90,22 @@ pub struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// Creates a stream that may grow, and a publisher in each region.
     pub async fn create(context: &'a Context, workload: &'static str) -> Result<Self, Violation> {
-        let stream = context.create_stream(workload, rand::random_range(1..=3)).await?;
+        Self::create_in(context, workload, None).await
+    }
+
+    /// Like [`Self::create`], but can restrict the stream to one region.
+    pub async fn create_in(
+        context: &'a Context,
+        workload: &'static str,
+        only_region: Option<&str>,
+    ) -> Result<Self, Violation> {
+        let flags = only_region.map(|region| format!("--regions {region}")).unwrap_or_default();
+        let stream = context.create_stream_with(workload, rand::random_range(1..=3), &flags).await?;
         context.allow_growth(&stream);
         let (mut clients, mut publishers) = (BTreeMap::new(), BTreeMap::new());
-        for &region in context.regions() {
+        for &region in
+            context.regions().iter().filter(|&&region| only_region.is_none_or(|only| only == region))
+        {
             let client = context.client(region);
             let publisher =
                 Box::pin(client.publisher(&stream, PublisherOptions::default())).await.map_err(|error| {

@@ -52,8 +52,9 @@ const (
 //
 // Meters usage, issues invoices, and manages organisations, quotas, budgets and rate cards.
 //
-// The meters are ingress, egress and transfer (in bytes), storage (in byte-seconds), streams (in stream-seconds) and
-// requests. Amounts and quantities are decimal strings. Months are `YYYY-MM` and days are `YYYY-MM-DD`, in UTC.
+// The meters are ingress, egress and transfer (in bytes), storage and tiered_storage (in byte-seconds), streams (in
+// stream-seconds) and requests. Amounts and quantities are decimal strings. Months are `YYYY-MM` and days are
+// `YYYY-MM-DD`, in UTC.
 //
 // The manage-billing permission on the cluster allows every RPC. An organisation's owners can read its data and manage
 // its budgets. A principal that can view a tenant can read the tenant's usage and quota.
@@ -359,8 +360,9 @@ func (c *billingServiceClient) GetReconciliation(ctx context.Context, in *GetRec
 //
 // Meters usage, issues invoices, and manages organisations, quotas, budgets and rate cards.
 //
-// The meters are ingress, egress and transfer (in bytes), storage (in byte-seconds), streams (in stream-seconds) and
-// requests. Amounts and quantities are decimal strings. Months are `YYYY-MM` and days are `YYYY-MM-DD`, in UTC.
+// The meters are ingress, egress and transfer (in bytes), storage and tiered_storage (in byte-seconds), streams (in
+// stream-seconds) and requests. Amounts and quantities are decimal strings. Months are `YYYY-MM` and days are
+// `YYYY-MM-DD`, in UTC.
 //
 // The manage-billing permission on the cluster allows every RPC. An organisation's owners can read its data and manage
 // its budgets. A principal that can view a tenant can read the tenant's usage and quota.

@@ -327,7 +327,7 @@ func (x Shard_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Shard_Role.Descriptor instead.
 func (Shard_Role) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49, 0}
 }
 
 // The current step.
@@ -400,7 +400,7 @@ func (x MirrorRepair_Phase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use MirrorRepair_Phase.Descriptor instead.
 func (MirrorRepair_Phase) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61, 0}
 }
 
 // Request message for `GetTopology`.
@@ -3294,7 +3294,9 @@ type KeptLane struct {
 	UnreadBy []string `protobuf:"bytes,8,rep,name=unread_by,json=unreadBy,proto3" json:"unread_by,omitempty"`
 	// True if deletion is deferred until the regions in `unread_by` have the events, within the limit of
 	// `storage.held_for_regions`. Does not apply to `trimmed_before` and `received_before_ms`.
-	IsHeld        bool `protobuf:"varint,9,opt,name=is_held,json=isHeld,proto3" json:"is_held,omitempty"`
+	IsHeld bool `protobuf:"varint,9,opt,name=is_held,json=isHeld,proto3" json:"is_held,omitempty"`
+	// Set if the region's bucket holds events of the lane. The other fields cover both the bucket and the disks.
+	Tiered        *TieredRange `protobuf:"bytes,10,opt,name=tiered,proto3" json:"tiered,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3392,6 +3394,102 @@ func (x *KeptLane) GetIsHeld() bool {
 	return false
 }
 
+func (x *KeptLane) GetTiered() *TieredRange {
+	if x != nil {
+		return x.Tiered
+	}
+	return nil
+}
+
+// The part of a lane that is in a region's bucket.
+type TieredRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// First uploaded offset.
+	First uint64 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	// Offset after the last uploaded event.
+	Next  uint64 `protobuf:"varint,2,opt,name=next,proto3" json:"next,omitempty"`
+	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Upper bound on the number of offsets from `first` to `next` that the bucket lacks.
+	MissingOffsets uint64 `protobuf:"varint,4,opt,name=missing_offsets,json=missingOffsets,proto3" json:"missing_offsets,omitempty"`
+	// First offset and size of the part of the lane that is on the disks. The two parts can overlap.
+	LocalFirst    uint64 `protobuf:"varint,5,opt,name=local_first,json=localFirst,proto3" json:"local_first,omitempty"`
+	LocalBytes    uint64 `protobuf:"varint,6,opt,name=local_bytes,json=localBytes,proto3" json:"local_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TieredRange) Reset() {
+	*x = TieredRange{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TieredRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TieredRange) ProtoMessage() {}
+
+func (x *TieredRange) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TieredRange.ProtoReflect.Descriptor instead.
+func (*TieredRange) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *TieredRange) GetFirst() uint64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *TieredRange) GetNext() uint64 {
+	if x != nil {
+		return x.Next
+	}
+	return 0
+}
+
+func (x *TieredRange) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *TieredRange) GetMissingOffsets() uint64 {
+	if x != nil {
+		return x.MissingOffsets
+	}
+	return 0
+}
+
+func (x *TieredRange) GetLocalFirst() uint64 {
+	if x != nil {
+		return x.LocalFirst
+	}
+	return 0
+}
+
+func (x *TieredRange) GetLocalBytes() uint64 {
+	if x != nil {
+		return x.LocalBytes
+	}
+	return 0
+}
+
 // Request message for `SkipTransactions`.
 type SkipTransactionsRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -3408,7 +3506,7 @@ type SkipTransactionsRequest struct {
 
 func (x *SkipTransactionsRequest) Reset() {
 	*x = SkipTransactionsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3420,7 +3518,7 @@ func (x *SkipTransactionsRequest) String() string {
 func (*SkipTransactionsRequest) ProtoMessage() {}
 
 func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3433,7 +3531,7 @@ func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsRequest.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *SkipTransactionsRequest) GetStream() *StreamRef {
@@ -3477,7 +3575,7 @@ type SkipTransactionsResponse struct {
 
 func (x *SkipTransactionsResponse) Reset() {
 	*x = SkipTransactionsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3489,7 +3587,7 @@ func (x *SkipTransactionsResponse) String() string {
 func (*SkipTransactionsResponse) ProtoMessage() {}
 
 func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3502,7 +3600,7 @@ func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsResponse.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SkipTransactionsResponse) GetRegion() string {
@@ -3533,7 +3631,7 @@ type ListGapsRequest struct {
 
 func (x *ListGapsRequest) Reset() {
 	*x = ListGapsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3545,7 +3643,7 @@ func (x *ListGapsRequest) String() string {
 func (*ListGapsRequest) ProtoMessage() {}
 
 func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3558,7 +3656,7 @@ func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsRequest.ProtoReflect.Descriptor instead.
 func (*ListGapsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListGapsRequest) GetTenant() string {
@@ -3589,7 +3687,7 @@ type ListGapsResponse struct {
 
 func (x *ListGapsResponse) Reset() {
 	*x = ListGapsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3601,7 +3699,7 @@ func (x *ListGapsResponse) String() string {
 func (*ListGapsResponse) ProtoMessage() {}
 
 func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3614,7 +3712,7 @@ func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsResponse.ProtoReflect.Descriptor instead.
 func (*ListGapsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListGapsResponse) GetRegion() string {
@@ -3672,7 +3770,7 @@ type RegionGap struct {
 
 func (x *RegionGap) Reset() {
 	*x = RegionGap{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3684,7 +3782,7 @@ func (x *RegionGap) String() string {
 func (*RegionGap) ProtoMessage() {}
 
 func (x *RegionGap) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3697,7 +3795,7 @@ func (x *RegionGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionGap.ProtoReflect.Descriptor instead.
 func (*RegionGap) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RegionGap) GetLane() *Lane {
@@ -3799,7 +3897,7 @@ type DigestLaneRequest struct {
 
 func (x *DigestLaneRequest) Reset() {
 	*x = DigestLaneRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3811,7 +3909,7 @@ func (x *DigestLaneRequest) String() string {
 func (*DigestLaneRequest) ProtoMessage() {}
 
 func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3824,7 +3922,7 @@ func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneRequest.ProtoReflect.Descriptor instead.
 func (*DigestLaneRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DigestLaneRequest) GetStream() *StreamRef {
@@ -3877,7 +3975,7 @@ type DigestLaneResponse struct {
 
 func (x *DigestLaneResponse) Reset() {
 	*x = DigestLaneResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3889,7 +3987,7 @@ func (x *DigestLaneResponse) String() string {
 func (*DigestLaneResponse) ProtoMessage() {}
 
 func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3902,7 +4000,7 @@ func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneResponse.ProtoReflect.Descriptor instead.
 func (*DigestLaneResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DigestLaneResponse) GetBlake3() []byte {
@@ -3972,7 +4070,7 @@ type LaneRange struct {
 
 func (x *LaneRange) Reset() {
 	*x = LaneRange{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3984,7 +4082,7 @@ func (x *LaneRange) String() string {
 func (*LaneRange) ProtoMessage() {}
 
 func (x *LaneRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3997,7 +4095,7 @@ func (x *LaneRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaneRange.ProtoReflect.Descriptor instead.
 func (*LaneRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *LaneRange) GetLane() *Lane {
@@ -4039,7 +4137,7 @@ type DigestLanesRequest struct {
 
 func (x *DigestLanesRequest) Reset() {
 	*x = DigestLanesRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4051,7 +4149,7 @@ func (x *DigestLanesRequest) String() string {
 func (*DigestLanesRequest) ProtoMessage() {}
 
 func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4064,7 +4162,7 @@ func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesRequest.ProtoReflect.Descriptor instead.
 func (*DigestLanesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *DigestLanesRequest) GetStream() *StreamRef {
@@ -4096,7 +4194,7 @@ type DigestLanesResponse struct {
 
 func (x *DigestLanesResponse) Reset() {
 	*x = DigestLanesResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4108,7 +4206,7 @@ func (x *DigestLanesResponse) String() string {
 func (*DigestLanesResponse) ProtoMessage() {}
 
 func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4121,7 +4219,7 @@ func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesResponse.ProtoReflect.Descriptor instead.
 func (*DigestLanesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DigestLanesResponse) GetEvents() uint64 {
@@ -4162,7 +4260,7 @@ type RangeDigest struct {
 
 func (x *RangeDigest) Reset() {
 	*x = RangeDigest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4174,7 +4272,7 @@ func (x *RangeDigest) String() string {
 func (*RangeDigest) ProtoMessage() {}
 
 func (x *RangeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4187,7 +4285,7 @@ func (x *RangeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeDigest.ProtoReflect.Descriptor instead.
 func (*RangeDigest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RangeDigest) GetRange() uint32 {
@@ -4268,7 +4366,7 @@ type ListShardsRequest struct {
 
 func (x *ListShardsRequest) Reset() {
 	*x = ListShardsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4280,7 +4378,7 @@ func (x *ListShardsRequest) String() string {
 func (*ListShardsRequest) ProtoMessage() {}
 
 func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4293,7 +4391,7 @@ func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsRequest.ProtoReflect.Descriptor instead.
 func (*ListShardsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListShardsRequest) GetDurable() bool {
@@ -4317,7 +4415,7 @@ type ListShardsResponse struct {
 
 func (x *ListShardsResponse) Reset() {
 	*x = ListShardsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4329,7 +4427,7 @@ func (x *ListShardsResponse) String() string {
 func (*ListShardsResponse) ProtoMessage() {}
 
 func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4342,7 +4440,7 @@ func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsResponse.ProtoReflect.Descriptor instead.
 func (*ListShardsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListShardsResponse) GetNode() uint32 {
@@ -4404,7 +4502,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4416,7 +4514,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4429,7 +4527,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *Shard) GetOrigin() *Origin {
@@ -4565,7 +4663,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4577,7 +4675,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4590,7 +4688,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *AddNodeRequest) GetClusterUuid() string {
@@ -4660,7 +4758,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4672,7 +4770,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4685,7 +4783,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *AddNodeResponse) GetAdded() bool {
@@ -4707,7 +4805,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4719,7 +4817,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4732,7 +4830,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DrainNodeRequest) GetNode() uint32 {
@@ -4758,7 +4856,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4770,7 +4868,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4783,7 +4881,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 // Request message for `RemoveNode`.
@@ -4796,7 +4894,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4808,7 +4906,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4821,7 +4919,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RemoveNodeRequest) GetNode() uint32 {
@@ -4840,7 +4938,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4852,7 +4950,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4865,7 +4963,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
 }
 
 // Request message for `RestoreShards`.
@@ -4883,7 +4981,7 @@ type RestoreShardsRequest struct {
 
 func (x *RestoreShardsRequest) Reset() {
 	*x = RestoreShardsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4895,7 +4993,7 @@ func (x *RestoreShardsRequest) String() string {
 func (*RestoreShardsRequest) ProtoMessage() {}
 
 func (x *RestoreShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4908,7 +5006,7 @@ func (x *RestoreShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreShardsRequest.ProtoReflect.Descriptor instead.
 func (*RestoreShardsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RestoreShardsRequest) GetRegion() string {
@@ -4943,7 +5041,7 @@ type RestoreShardsResponse struct {
 
 func (x *RestoreShardsResponse) Reset() {
 	*x = RestoreShardsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4955,7 +5053,7 @@ func (x *RestoreShardsResponse) String() string {
 func (*RestoreShardsResponse) ProtoMessage() {}
 
 func (x *RestoreShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4968,7 +5066,7 @@ func (x *RestoreShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreShardsResponse.ProtoReflect.Descriptor instead.
 func (*RestoreShardsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RestoreShardsResponse) GetShards() []*RestoredShard {
@@ -5001,7 +5099,7 @@ type RestoredShard struct {
 
 func (x *RestoredShard) Reset() {
 	*x = RestoredShard{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5013,7 +5111,7 @@ func (x *RestoredShard) String() string {
 func (*RestoredShard) ProtoMessage() {}
 
 func (x *RestoredShard) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5026,7 +5124,7 @@ func (x *RestoredShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoredShard.ProtoReflect.Descriptor instead.
 func (*RestoredShard) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RestoredShard) GetOrigin() *Origin {
@@ -5100,7 +5198,7 @@ type RepairMirrorsRequest struct {
 
 func (x *RepairMirrorsRequest) Reset() {
 	*x = RepairMirrorsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5112,7 +5210,7 @@ func (x *RepairMirrorsRequest) String() string {
 func (*RepairMirrorsRequest) ProtoMessage() {}
 
 func (x *RepairMirrorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5125,7 +5223,7 @@ func (x *RepairMirrorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMirrorsRequest.ProtoReflect.Descriptor instead.
 func (*RepairMirrorsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RepairMirrorsRequest) GetRegion() string {
@@ -5162,7 +5260,7 @@ type RepairMirrorsResponse struct {
 
 func (x *RepairMirrorsResponse) Reset() {
 	*x = RepairMirrorsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5174,7 +5272,7 @@ func (x *RepairMirrorsResponse) String() string {
 func (*RepairMirrorsResponse) ProtoMessage() {}
 
 func (x *RepairMirrorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5187,7 +5285,7 @@ func (x *RepairMirrorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMirrorsResponse.ProtoReflect.Descriptor instead.
 func (*RepairMirrorsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RepairMirrorsResponse) GetShards() []*MirrorRepair {
@@ -5243,7 +5341,7 @@ type MirrorRepair struct {
 
 func (x *MirrorRepair) Reset() {
 	*x = MirrorRepair{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5255,7 +5353,7 @@ func (x *MirrorRepair) String() string {
 func (*MirrorRepair) ProtoMessage() {}
 
 func (x *MirrorRepair) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5268,7 +5366,7 @@ func (x *MirrorRepair) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirrorRepair.ProtoReflect.Descriptor instead.
 func (*MirrorRepair) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *MirrorRepair) GetOrigin() *Origin {
@@ -5389,7 +5487,7 @@ type FrameIdentity struct {
 
 func (x *FrameIdentity) Reset() {
 	*x = FrameIdentity{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5401,7 +5499,7 @@ func (x *FrameIdentity) String() string {
 func (*FrameIdentity) ProtoMessage() {}
 
 func (x *FrameIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5414,7 +5512,7 @@ func (x *FrameIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FrameIdentity.ProtoReflect.Descriptor instead.
 func (*FrameIdentity) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *FrameIdentity) GetSeq() uint64 {
@@ -5450,7 +5548,7 @@ type DivergedCopy struct {
 
 func (x *DivergedCopy) Reset() {
 	*x = DivergedCopy{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5462,7 +5560,7 @@ func (x *DivergedCopy) String() string {
 func (*DivergedCopy) ProtoMessage() {}
 
 func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5475,7 +5573,7 @@ func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedCopy.ProtoReflect.Descriptor instead.
 func (*DivergedCopy) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *DivergedCopy) GetNode() uint32 {
@@ -5533,14 +5631,16 @@ type RepairedLane struct {
 	// Number of the origin's events that only stay at their offsets, for the same reason.
 	WithheldOriginEvents uint64 `protobuf:"varint,311,opt,name=withheld_origin_events,json=withheldOriginEvents,proto3" json:"withheld_origin_events,omitempty"`
 	// Name of the region that receives the events, if the stream's home is not the lane's origin.
-	HomeRegion    string `protobuf:"bytes,312,opt,name=home_region,json=homeRegion,proto3" json:"home_region,omitempty"`
+	HomeRegion string `protobuf:"bytes,312,opt,name=home_region,json=homeRegion,proto3" json:"home_region,omitempty"`
+	// The current phase has copied the evicted events before this offset from tiered storage.
+	CopiedOffset  *uint64 `protobuf:"varint,350,opt,name=copied_offset,json=copiedOffset,proto3,oneof" json:"copied_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RepairedLane) Reset() {
 	*x = RepairedLane{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5552,7 +5652,7 @@ func (x *RepairedLane) String() string {
 func (*RepairedLane) ProtoMessage() {}
 
 func (x *RepairedLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5565,7 +5665,7 @@ func (x *RepairedLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairedLane.ProtoReflect.Descriptor instead.
 func (*RepairedLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RepairedLane) GetLane() *Lane {
@@ -5631,6 +5731,13 @@ func (x *RepairedLane) GetHomeRegion() string {
 	return ""
 }
 
+func (x *RepairedLane) GetCopiedOffset() uint64 {
+	if x != nil && x.CopiedOffset != nil {
+		return *x.CopiedOffset
+	}
+	return 0
+}
+
 // Request message for `MoveShard`.
 type MoveShardRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5648,7 +5755,7 @@ type MoveShardRequest struct {
 
 func (x *MoveShardRequest) Reset() {
 	*x = MoveShardRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5660,7 +5767,7 @@ func (x *MoveShardRequest) String() string {
 func (*MoveShardRequest) ProtoMessage() {}
 
 func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5673,7 +5780,7 @@ func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardRequest.ProtoReflect.Descriptor instead.
 func (*MoveShardRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *MoveShardRequest) GetOrigin() *Origin {
@@ -5713,7 +5820,7 @@ type MoveShardResponse struct {
 
 func (x *MoveShardResponse) Reset() {
 	*x = MoveShardResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5725,7 +5832,7 @@ func (x *MoveShardResponse) String() string {
 func (*MoveShardResponse) ProtoMessage() {}
 
 func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5738,7 +5845,7 @@ func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardResponse.ProtoReflect.Descriptor instead.
 func (*MoveShardResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 // Request message for `SetReplication`.
@@ -5752,7 +5859,7 @@ type SetReplicationRequest struct {
 
 func (x *SetReplicationRequest) Reset() {
 	*x = SetReplicationRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5764,7 +5871,7 @@ func (x *SetReplicationRequest) String() string {
 func (*SetReplicationRequest) ProtoMessage() {}
 
 func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5777,7 +5884,7 @@ func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicationRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *SetReplicationRequest) GetReplicas() uint32 {
@@ -5796,7 +5903,7 @@ type SetReplicationResponse struct {
 
 func (x *SetReplicationResponse) Reset() {
 	*x = SetReplicationResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5808,7 +5915,7 @@ func (x *SetReplicationResponse) String() string {
 func (*SetReplicationResponse) ProtoMessage() {}
 
 func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5821,7 +5928,7 @@ func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationResponse.ProtoReflect.Descriptor instead.
 func (*SetReplicationResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 // Request message for `FinalizeUpgrade`.
@@ -5835,7 +5942,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5847,7 +5954,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5860,7 +5967,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *FinalizeUpgradeRequest) GetDryRun() bool {
@@ -5885,7 +5992,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5897,7 +6004,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5910,7 +6017,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousFeatureLevel() uint32 {
@@ -5963,7 +6070,7 @@ type RestoreRegionRequest struct {
 
 func (x *RestoreRegionRequest) Reset() {
 	*x = RestoreRegionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5975,7 +6082,7 @@ func (x *RestoreRegionRequest) String() string {
 func (*RestoreRegionRequest) ProtoMessage() {}
 
 func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5988,7 +6095,7 @@ func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *RestoreRegionRequest) GetRegion() string {
@@ -6058,7 +6165,7 @@ type RestoreRegionResponse struct {
 
 func (x *RestoreRegionResponse) Reset() {
 	*x = RestoreRegionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6070,7 +6177,7 @@ func (x *RestoreRegionResponse) String() string {
 func (*RestoreRegionResponse) ProtoMessage() {}
 
 func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6083,7 +6190,7 @@ func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *RestoreRegionResponse) GetIncarnation() uint32 {
@@ -6374,7 +6481,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0etrimmed_before\x18\x8e\x02 \x01(\fR\rtrimmedBeforeB\x0f\n" +
 	"\r_retention_msB\x12\n" +
 	"\x10_retention_bytesB\x12\n" +
-	"\x10_disk_full_at_ms\"\x99\x02\n" +
+	"\x10_disk_full_at_ms\"\xcb\x02\n" +
 	"\bKeptLane\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12#\n" +
 	"\rorigin_region\x18\x02 \x01(\tR\foriginRegion\x12\x14\n" +
@@ -6384,9 +6491,20 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\toldest_ms\x18\x06 \x01(\x04H\x00R\boldestMs\x88\x01\x01\x12\x1b\n" +
 	"\tkept_from\x18\a \x01(\x04R\bkeptFrom\x12\x1b\n" +
 	"\tunread_by\x18\b \x03(\tR\bunreadBy\x12\x17\n" +
-	"\ais_held\x18\t \x01(\bR\x06isHeldB\f\n" +
+	"\ais_held\x18\t \x01(\bR\x06isHeld\x120\n" +
+	"\x06tiered\x18\n" +
+	" \x01(\v2\x18.meridian.v1.TieredRangeR\x06tieredB\f\n" +
 	"\n" +
-	"_oldest_ms\"\xa7\x01\n" +
+	"_oldest_ms\"\xb8\x01\n" +
+	"\vTieredRange\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x12\n" +
+	"\x04next\x18\x02 \x01(\x04R\x04next\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12'\n" +
+	"\x0fmissing_offsets\x18\x04 \x01(\x04R\x0emissingOffsets\x12\x1f\n" +
+	"\vlocal_first\x18\x05 \x01(\x04R\n" +
+	"localFirst\x12\x1f\n" +
+	"\vlocal_bytes\x18\x06 \x01(\x04R\n" +
+	"localBytes\"\xa7\x01\n" +
 	"\x17SkipTransactionsRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12#\n" +
 	"\rorigin_region\x18\x02 \x01(\tR\foriginRegion\x12\x1e\n" +
@@ -6572,7 +6690,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\aend_seq\x18\x03 \x01(\x04R\x06endSeq\x12\x1b\n" +
 	"\tend_chain\x18\x04 \x01(\fR\bendChain\x12 \n" +
 	"\vapplied_seq\x18\xb6\x02 \x01(\x04R\n" +
-	"appliedSeq\"\xe7\x02\n" +
+	"appliedSeq\"\xa4\x03\n" +
 	"\fRepairedLane\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x10\n" +
@@ -6583,7 +6701,9 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x16withheld_mirror_events\x18\xb6\x02 \x01(\x04R\x14withheldMirrorEvents\x125\n" +
 	"\x16withheld_origin_events\x18\xb7\x02 \x01(\x04R\x14withheldOriginEvents\x12 \n" +
 	"\vhome_region\x18\xb8\x02 \x01(\tR\n" +
-	"homeRegion\"{\n" +
+	"homeRegion\x12)\n" +
+	"\rcopied_offset\x18\xde\x02 \x01(\x04H\x00R\fcopiedOffset\x88\x01\x01B\x10\n" +
+	"\x0e_copied_offset\"{\n" +
 	"\x10MoveShardRequest\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
@@ -6668,7 +6788,7 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
@@ -6711,50 +6831,51 @@ var file_meridian_v1_cluster_proto_goTypes = []any{
 	(*GetRetentionRequest)(nil),      // 38: meridian.v1.GetRetentionRequest
 	(*GetRetentionResponse)(nil),     // 39: meridian.v1.GetRetentionResponse
 	(*KeptLane)(nil),                 // 40: meridian.v1.KeptLane
-	(*SkipTransactionsRequest)(nil),  // 41: meridian.v1.SkipTransactionsRequest
-	(*SkipTransactionsResponse)(nil), // 42: meridian.v1.SkipTransactionsResponse
-	(*ListGapsRequest)(nil),          // 43: meridian.v1.ListGapsRequest
-	(*ListGapsResponse)(nil),         // 44: meridian.v1.ListGapsResponse
-	(*RegionGap)(nil),                // 45: meridian.v1.RegionGap
-	(*DigestLaneRequest)(nil),        // 46: meridian.v1.DigestLaneRequest
-	(*DigestLaneResponse)(nil),       // 47: meridian.v1.DigestLaneResponse
-	(*LaneRange)(nil),                // 48: meridian.v1.LaneRange
-	(*DigestLanesRequest)(nil),       // 49: meridian.v1.DigestLanesRequest
-	(*DigestLanesResponse)(nil),      // 50: meridian.v1.DigestLanesResponse
-	(*RangeDigest)(nil),              // 51: meridian.v1.RangeDigest
-	(*ListShardsRequest)(nil),        // 52: meridian.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),       // 53: meridian.v1.ListShardsResponse
-	(*Shard)(nil),                    // 54: meridian.v1.Shard
-	(*AddNodeRequest)(nil),           // 55: meridian.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),          // 56: meridian.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),         // 57: meridian.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),        // 58: meridian.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),        // 59: meridian.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),       // 60: meridian.v1.RemoveNodeResponse
-	(*RestoreShardsRequest)(nil),     // 61: meridian.v1.RestoreShardsRequest
-	(*RestoreShardsResponse)(nil),    // 62: meridian.v1.RestoreShardsResponse
-	(*RestoredShard)(nil),            // 63: meridian.v1.RestoredShard
-	(*RepairMirrorsRequest)(nil),     // 64: meridian.v1.RepairMirrorsRequest
-	(*RepairMirrorsResponse)(nil),    // 65: meridian.v1.RepairMirrorsResponse
-	(*MirrorRepair)(nil),             // 66: meridian.v1.MirrorRepair
-	(*FrameIdentity)(nil),            // 67: meridian.v1.FrameIdentity
-	(*DivergedCopy)(nil),             // 68: meridian.v1.DivergedCopy
-	(*RepairedLane)(nil),             // 69: meridian.v1.RepairedLane
-	(*MoveShardRequest)(nil),         // 70: meridian.v1.MoveShardRequest
-	(*MoveShardResponse)(nil),        // 71: meridian.v1.MoveShardResponse
-	(*SetReplicationRequest)(nil),    // 72: meridian.v1.SetReplicationRequest
-	(*SetReplicationResponse)(nil),   // 73: meridian.v1.SetReplicationResponse
-	(*FinalizeUpgradeRequest)(nil),   // 74: meridian.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),  // 75: meridian.v1.FinalizeUpgradeResponse
-	(*RestoreRegionRequest)(nil),     // 76: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 77: meridian.v1.RestoreRegionResponse
-	(*UnreachedAddress)(nil),         // 78: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 79: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 80: meridian.v1.Origin
-	(*StreamRef)(nil),                // 81: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 82: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 83: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 84: meridian.v1.PastShards
+	(*TieredRange)(nil),              // 41: meridian.v1.TieredRange
+	(*SkipTransactionsRequest)(nil),  // 42: meridian.v1.SkipTransactionsRequest
+	(*SkipTransactionsResponse)(nil), // 43: meridian.v1.SkipTransactionsResponse
+	(*ListGapsRequest)(nil),          // 44: meridian.v1.ListGapsRequest
+	(*ListGapsResponse)(nil),         // 45: meridian.v1.ListGapsResponse
+	(*RegionGap)(nil),                // 46: meridian.v1.RegionGap
+	(*DigestLaneRequest)(nil),        // 47: meridian.v1.DigestLaneRequest
+	(*DigestLaneResponse)(nil),       // 48: meridian.v1.DigestLaneResponse
+	(*LaneRange)(nil),                // 49: meridian.v1.LaneRange
+	(*DigestLanesRequest)(nil),       // 50: meridian.v1.DigestLanesRequest
+	(*DigestLanesResponse)(nil),      // 51: meridian.v1.DigestLanesResponse
+	(*RangeDigest)(nil),              // 52: meridian.v1.RangeDigest
+	(*ListShardsRequest)(nil),        // 53: meridian.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),       // 54: meridian.v1.ListShardsResponse
+	(*Shard)(nil),                    // 55: meridian.v1.Shard
+	(*AddNodeRequest)(nil),           // 56: meridian.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),          // 57: meridian.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),         // 58: meridian.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),        // 59: meridian.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),        // 60: meridian.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),       // 61: meridian.v1.RemoveNodeResponse
+	(*RestoreShardsRequest)(nil),     // 62: meridian.v1.RestoreShardsRequest
+	(*RestoreShardsResponse)(nil),    // 63: meridian.v1.RestoreShardsResponse
+	(*RestoredShard)(nil),            // 64: meridian.v1.RestoredShard
+	(*RepairMirrorsRequest)(nil),     // 65: meridian.v1.RepairMirrorsRequest
+	(*RepairMirrorsResponse)(nil),    // 66: meridian.v1.RepairMirrorsResponse
+	(*MirrorRepair)(nil),             // 67: meridian.v1.MirrorRepair
+	(*FrameIdentity)(nil),            // 68: meridian.v1.FrameIdentity
+	(*DivergedCopy)(nil),             // 69: meridian.v1.DivergedCopy
+	(*RepairedLane)(nil),             // 70: meridian.v1.RepairedLane
+	(*MoveShardRequest)(nil),         // 71: meridian.v1.MoveShardRequest
+	(*MoveShardResponse)(nil),        // 72: meridian.v1.MoveShardResponse
+	(*SetReplicationRequest)(nil),    // 73: meridian.v1.SetReplicationRequest
+	(*SetReplicationResponse)(nil),   // 74: meridian.v1.SetReplicationResponse
+	(*FinalizeUpgradeRequest)(nil),   // 75: meridian.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),  // 76: meridian.v1.FinalizeUpgradeResponse
+	(*RestoreRegionRequest)(nil),     // 77: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 78: meridian.v1.RestoreRegionResponse
+	(*UnreachedAddress)(nil),         // 79: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 80: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 81: meridian.v1.Origin
+	(*StreamRef)(nil),                // 82: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 83: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 84: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 85: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
@@ -6763,17 +6884,17 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
 	10, // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
 	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	78, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	79, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
 	13, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
 	13, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
 	15, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
 	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
 	14, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
 	17, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	79, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	80, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
 	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
 	16, // 15: meridian.v1.AtRisk.sole_copies:type_name -> meridian.v1.SoleCopies
-	80, // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	81, // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
 	20, // 17: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
 	22, // 18: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
 	26, // 19: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
@@ -6797,84 +6918,85 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	32, // 37: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
 	33, // 38: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
 	31, // 39: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
-	81, // 40: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	82, // 40: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	37, // 41: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	82, // 42: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	81, // 43: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	83, // 44: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	83, // 42: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	82, // 43: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	84, // 44: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
 	40, // 45: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	82, // 46: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	81, // 47: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	79, // 48: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
-	45, // 49: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	82, // 50: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	81, // 51: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	82, // 52: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	82, // 53: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	81, // 54: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	48, // 55: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
-	51, // 56: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
-	47, // 57: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
-	54, // 58: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	80, // 59: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
-	4,  // 60: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
-	63, // 61: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
-	80, // 62: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
-	66, // 63: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
-	66, // 64: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
-	80, // 65: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
-	68, // 66: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
-	5,  // 67: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
-	69, // 68: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
-	67, // 69: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
-	82, // 70: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
-	80, // 71: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	84, // 72: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	6,  // 73: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	11, // 74: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	18, // 75: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	28, // 76: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	35, // 77: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	38, // 78: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	43, // 79: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	41, // 80: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	46, // 81: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	49, // 82: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	52, // 83: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	55, // 84: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	57, // 85: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	59, // 86: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	70, // 87: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	72, // 88: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	76, // 89: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	61, // 90: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
-	64, // 91: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
-	74, // 92: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
-	7,  // 93: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	12, // 94: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	19, // 95: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	29, // 96: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	36, // 97: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	39, // 98: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	44, // 99: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	42, // 100: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	47, // 101: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	50, // 102: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	53, // 103: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	56, // 104: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	58, // 105: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	60, // 106: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	71, // 107: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	73, // 108: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	77, // 109: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	62, // 110: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
-	65, // 111: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
-	75, // 112: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
-	93, // [93:113] is the sub-list for method output_type
-	73, // [73:93] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	83, // 46: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	41, // 47: meridian.v1.KeptLane.tiered:type_name -> meridian.v1.TieredRange
+	82, // 48: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	80, // 49: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	46, // 50: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
+	83, // 51: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	82, // 52: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	83, // 53: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	83, // 54: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	82, // 55: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	49, // 56: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
+	52, // 57: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
+	48, // 58: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
+	55, // 59: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
+	81, // 60: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	4,  // 61: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
+	64, // 62: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
+	81, // 63: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
+	67, // 64: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
+	67, // 65: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
+	81, // 66: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
+	69, // 67: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
+	5,  // 68: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
+	70, // 69: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
+	68, // 70: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
+	83, // 71: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
+	81, // 72: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	85, // 73: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	6,  // 74: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	11, // 75: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	18, // 76: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	28, // 77: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	35, // 78: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	38, // 79: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	44, // 80: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	42, // 81: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	47, // 82: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	50, // 83: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	53, // 84: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	56, // 85: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	58, // 86: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	60, // 87: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	71, // 88: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	73, // 89: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	77, // 90: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	62, // 91: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
+	65, // 92: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
+	75, // 93: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	7,  // 94: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	12, // 95: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	19, // 96: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	29, // 97: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	36, // 98: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	39, // 99: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	45, // 100: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	43, // 101: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	48, // 102: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	51, // 103: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	54, // 104: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	57, // 105: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	59, // 106: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	61, // 107: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	72, // 108: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	74, // 109: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	78, // 110: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	63, // 111: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
+	66, // 112: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
+	76, // 113: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	94, // [94:114] is the sub-list for method output_type
+	74, // [74:94] is the sub-list for method input_type
+	74, // [74:74] is the sub-list for extension type_name
+	74, // [74:74] is the sub-list for extension extendee
+	0,  // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -6901,21 +7023,22 @@ func file_meridian_v1_cluster_proto_init() {
 	}
 	file_meridian_v1_cluster_proto_msgTypes[33].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[34].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[41].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[45].OneofWrappers = []any{
+	file_meridian_v1_cluster_proto_msgTypes[42].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[46].OneofWrappers = []any{
 		(*RangeDigest_Digest)(nil),
 		(*RangeDigest_Damaged)(nil),
 		(*RangeDigest_Unreachable)(nil),
 	}
-	file_meridian_v1_cluster_proto_msgTypes[48].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[57].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[49].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[58].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[64].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   72,
+			NumMessages:   73,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

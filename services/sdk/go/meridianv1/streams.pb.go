@@ -331,6 +331,8 @@ type Stream struct {
 	// Set if the cleanup policy includes compaction, or if the stream was ever compacted. Unset if the node is older than
 	// release 0.4.0.
 	Compaction *LogCompactionStatus `protobuf:"bytes,9,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// Set if the stream has a local retention, has events in a bucket, or was filled.
+	Tiering *TieringStatus `protobuf:"bytes,10,opt,name=tiering,proto3" json:"tiering,omitempty"`
 	// The shards that store the stream, in each of its regions. Unset if these are the region's own shards, which are
 	// numbered from 0.
 	Shards *ShardRange `protobuf:"bytes,45,opt,name=shards,proto3" json:"shards,omitempty"`
@@ -439,6 +441,13 @@ func (x *Stream) GetHasContract() bool {
 func (x *Stream) GetCompaction() *LogCompactionStatus {
 	if x != nil {
 		return x.Compaction
+	}
+	return nil
+}
+
+func (x *Stream) GetTiering() *TieringStatus {
+	if x != nil {
+		return x.Tiering
 	}
 	return nil
 }
@@ -1090,6 +1099,14 @@ type StreamSettings struct {
 	// Input only. An uncompacted event of this age, in milliseconds, starts log compaction. Unlimited by default. It is
 	// stored as the label `kafka.max.compaction.lag.ms`.
 	MaxCompactionLagMs *uint64 `protobuf:"varint,16,opt,name=max_compaction_lag_ms,json=maxCompactionLagMs,proto3,oneof" json:"max_compaction_lag_ms,omitempty"`
+	// Input only. Makes the stream tiered: a region that has a bucket uploads the events, and keeps them on its disks for
+	// this long, in milliseconds. At most `retention_ms`, or 2^63-1 to follow it. It is stored as the label
+	// `meridian.local-retention-ms`, which applies if this field is unset. Requires feature level 14. Nodes older than
+	// release 0.4.0 ignore this field and the next, so check `Stream.tiering`.
+	LocalRetentionMs *uint64 `protobuf:"varint,17,opt,name=local_retention_ms,json=localRetentionMs,proto3,oneof" json:"local_retention_ms,omitempty"`
+	// Input only. Like `local_retention_ms`, in bytes per lane. It is stored as the label `meridian.local-retention-bytes`.
+	// Removing both labels stops uploads and eviction. Uploaded events stay readable.
+	LocalRetentionBytes *uint64 `protobuf:"varint,18,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
 	// Restricts the stream to these regions. Requires feature level 13. If unset in `UpdateStream`, the current value is
 	// preserved. It can be changed only if the stream was created with regions, or with a low or high priority. A region
 	// that was removed cannot be added again. Nodes older than release 0.3.0 ignore the field, so check `Stream.regions`.
@@ -1231,6 +1248,20 @@ func (x *StreamSettings) GetMaxCompactionLagMs() uint64 {
 	return 0
 }
 
+func (x *StreamSettings) GetLocalRetentionMs() uint64 {
+	if x != nil && x.LocalRetentionMs != nil {
+		return *x.LocalRetentionMs
+	}
+	return 0
+}
+
+func (x *StreamSettings) GetLocalRetentionBytes() uint64 {
+	if x != nil && x.LocalRetentionBytes != nil {
+		return *x.LocalRetentionBytes
+	}
+	return 0
+}
+
 func (x *StreamSettings) GetRegions() *StreamRegions {
 	if x != nil {
 		return x.Regions
@@ -1332,6 +1363,282 @@ func (x *LogCompactionStatus) GetWarnings() []string {
 	return nil
 }
 
+// The state of a stream's tiered storage.
+type TieringStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the stream has a local retention.
+	Enabled bool `protobuf:"varint,1,opt,name=enabled,proto3" json:"enabled,omitempty"`
+	// The regions that store the stream, or are still erasing it from their buckets.
+	Regions []*RegionTier `protobuf:"bytes,2,rep,name=regions,proto3" json:"regions,omitempty"`
+	// Describes each setting that cannot be followed, and what applies instead.
+	Warnings      []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TieringStatus) Reset() {
+	*x = TieringStatus{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TieringStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TieringStatus) ProtoMessage() {}
+
+func (x *TieringStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TieringStatus.ProtoReflect.Descriptor instead.
+func (*TieringStatus) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *TieringStatus) GetEnabled() bool {
+	if x != nil {
+		return x.Enabled
+	}
+	return false
+}
+
+func (x *TieringStatus) GetRegions() []*RegionTier {
+	if x != nil {
+		return x.Regions
+	}
+	return nil
+}
+
+func (x *TieringStatus) GetWarnings() []string {
+	if x != nil {
+		return x.Warnings
+	}
+	return nil
+}
+
+// What one region's bucket holds of a stream.
+type RegionTier struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Region string                 `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// A region without a bucket keeps all retained events on its disks.
+	HasBucket bool `protobuf:"varint,2,opt,name=has_bucket,json=hasBucket,proto3" json:"has_bucket,omitempty"`
+	// Size of the uploaded events, including those that are still on the disks.
+	Bytes  uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Events uint64 `protobuf:"varint,4,opt,name=events,proto3" json:"events,omitempty"`
+	// Size of the segments that hold them.
+	ObjectBytes uint64 `protobuf:"varint,5,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
+	// When the oldest and the newest uploaded event were received, in milliseconds since the Unix epoch.
+	OldestMs *uint64 `protobuf:"varint,6,opt,name=oldest_ms,json=oldestMs,proto3,oneof" json:"oldest_ms,omitempty"`
+	NewestMs *uint64 `protobuf:"varint,7,opt,name=newest_ms,json=newestMs,proto3,oneof" json:"newest_ms,omitempty"`
+	// True if the region no longer stores the stream, and has yet to delete its objects.
+	IsErasing bool `protobuf:"varint,8,opt,name=is_erasing,json=isErasing,proto3" json:"is_erasing,omitempty"`
+	// The latest request of `TieringService.FillStream`.
+	Fill          *StreamFill `protobuf:"bytes,9,opt,name=fill,proto3" json:"fill,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RegionTier) Reset() {
+	*x = RegionTier{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionTier) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionTier) ProtoMessage() {}
+
+func (x *RegionTier) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionTier.ProtoReflect.Descriptor instead.
+func (*RegionTier) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *RegionTier) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *RegionTier) GetHasBucket() bool {
+	if x != nil {
+		return x.HasBucket
+	}
+	return false
+}
+
+func (x *RegionTier) GetBytes() uint64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *RegionTier) GetEvents() uint64 {
+	if x != nil {
+		return x.Events
+	}
+	return 0
+}
+
+func (x *RegionTier) GetObjectBytes() uint64 {
+	if x != nil {
+		return x.ObjectBytes
+	}
+	return 0
+}
+
+func (x *RegionTier) GetOldestMs() uint64 {
+	if x != nil && x.OldestMs != nil {
+		return *x.OldestMs
+	}
+	return 0
+}
+
+func (x *RegionTier) GetNewestMs() uint64 {
+	if x != nil && x.NewestMs != nil {
+		return *x.NewestMs
+	}
+	return 0
+}
+
+func (x *RegionTier) GetIsErasing() bool {
+	if x != nil {
+		return x.IsErasing
+	}
+	return false
+}
+
+func (x *RegionTier) GetFill() *StreamFill {
+	if x != nil {
+		return x.Fill
+	}
+	return nil
+}
+
+// A request that a region copy the events that it lacks from other regions into its bucket.
+type StreamFill struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Higher for a later request.
+	Id            uint64 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	RequestedAtMs uint64 `protobuf:"varint,2,opt,name=requested_at_ms,json=requestedAtMs,proto3" json:"requested_at_ms,omitempty"`
+	// Unset while the fill runs.
+	FinishedAtMs *uint64 `protobuf:"varint,3,opt,name=finished_at_ms,json=finishedAtMs,proto3,oneof" json:"finished_at_ms,omitempty"`
+	FilledEvents uint64  `protobuf:"varint,4,opt,name=filled_events,json=filledEvents,proto3" json:"filled_events,omitempty"`
+	// Number of offsets that the region still lacks, because no region has them.
+	MissingOffsets uint64 `protobuf:"varint,5,opt,name=missing_offsets,json=missingOffsets,proto3" json:"missing_offsets,omitempty"`
+	// Why the last attempt failed, if it did. The region keeps trying unless the fill has finished.
+	Error         string `protobuf:"bytes,6,opt,name=error,proto3" json:"error,omitempty"`
+	AcceptLoss    bool   `protobuf:"varint,7,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamFill) Reset() {
+	*x = StreamFill{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamFill) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamFill) ProtoMessage() {}
+
+func (x *StreamFill) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamFill.ProtoReflect.Descriptor instead.
+func (*StreamFill) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *StreamFill) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *StreamFill) GetRequestedAtMs() uint64 {
+	if x != nil {
+		return x.RequestedAtMs
+	}
+	return 0
+}
+
+func (x *StreamFill) GetFinishedAtMs() uint64 {
+	if x != nil && x.FinishedAtMs != nil {
+		return *x.FinishedAtMs
+	}
+	return 0
+}
+
+func (x *StreamFill) GetFilledEvents() uint64 {
+	if x != nil {
+		return x.FilledEvents
+	}
+	return 0
+}
+
+func (x *StreamFill) GetMissingOffsets() uint64 {
+	if x != nil {
+		return x.MissingOffsets
+	}
+	return 0
+}
+
+func (x *StreamFill) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
+func (x *StreamFill) GetAcceptLoss() bool {
+	if x != nil {
+		return x.AcceptLoss
+	}
+	return false
+}
+
 // Overrides a stream's retention in one region. Unset fields inherit the stream's setting.
 type RegionRetention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1345,7 +1652,7 @@ type RegionRetention struct {
 
 func (x *RegionRetention) Reset() {
 	*x = RegionRetention{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1357,7 +1664,7 @@ func (x *RegionRetention) String() string {
 func (*RegionRetention) ProtoMessage() {}
 
 func (x *RegionRetention) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1370,7 +1677,7 @@ func (x *RegionRetention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionRetention.ProtoReflect.Descriptor instead.
 func (*RegionRetention) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RegionRetention) GetRetentionMs() uint64 {
@@ -1401,7 +1708,7 @@ type CreateStreamRequest struct {
 
 func (x *CreateStreamRequest) Reset() {
 	*x = CreateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1413,7 +1720,7 @@ func (x *CreateStreamRequest) String() string {
 func (*CreateStreamRequest) ProtoMessage() {}
 
 func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1426,7 +1733,7 @@ func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamRequest.ProtoReflect.Descriptor instead.
 func (*CreateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CreateStreamRequest) GetStream() *StreamRef {
@@ -1464,7 +1771,7 @@ type CreateStreamResponse struct {
 
 func (x *CreateStreamResponse) Reset() {
 	*x = CreateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1476,7 +1783,7 @@ func (x *CreateStreamResponse) String() string {
 func (*CreateStreamResponse) ProtoMessage() {}
 
 func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1489,7 +1796,7 @@ func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamResponse.ProtoReflect.Descriptor instead.
 func (*CreateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CreateStreamResponse) GetStream() *Stream {
@@ -1525,7 +1832,7 @@ type UnheardNode struct {
 
 func (x *UnheardNode) Reset() {
 	*x = UnheardNode{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1537,7 +1844,7 @@ func (x *UnheardNode) String() string {
 func (*UnheardNode) ProtoMessage() {}
 
 func (x *UnheardNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1550,7 +1857,7 @@ func (x *UnheardNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnheardNode.ProtoReflect.Descriptor instead.
 func (*UnheardNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *UnheardNode) GetId() uint32 {
@@ -1577,7 +1884,7 @@ type GetStreamRequest struct {
 
 func (x *GetStreamRequest) Reset() {
 	*x = GetStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1589,7 +1896,7 @@ func (x *GetStreamRequest) String() string {
 func (*GetStreamRequest) ProtoMessage() {}
 
 func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1602,7 +1909,7 @@ func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamRequest.ProtoReflect.Descriptor instead.
 func (*GetStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetStreamRequest) GetStream() *StreamRef {
@@ -1622,7 +1929,7 @@ type GetStreamResponse struct {
 
 func (x *GetStreamResponse) Reset() {
 	*x = GetStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1634,7 +1941,7 @@ func (x *GetStreamResponse) String() string {
 func (*GetStreamResponse) ProtoMessage() {}
 
 func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1647,7 +1954,7 @@ func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamResponse.ProtoReflect.Descriptor instead.
 func (*GetStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetStreamResponse) GetStream() *Stream {
@@ -1674,7 +1981,7 @@ type ListStreamsRequest struct {
 
 func (x *ListStreamsRequest) Reset() {
 	*x = ListStreamsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1686,7 +1993,7 @@ func (x *ListStreamsRequest) String() string {
 func (*ListStreamsRequest) ProtoMessage() {}
 
 func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1699,7 +2006,7 @@ func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListStreamsRequest) GetTenant() string {
@@ -1744,7 +2051,7 @@ type ListStreamsResponse struct {
 
 func (x *ListStreamsResponse) Reset() {
 	*x = ListStreamsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1756,7 +2063,7 @@ func (x *ListStreamsResponse) String() string {
 func (*ListStreamsResponse) ProtoMessage() {}
 
 func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1769,7 +2076,7 @@ func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListStreamsResponse) GetStreams() []*Stream {
@@ -1812,7 +2119,7 @@ type UpdateStreamRequest struct {
 
 func (x *UpdateStreamRequest) Reset() {
 	*x = UpdateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1824,7 +2131,7 @@ func (x *UpdateStreamRequest) String() string {
 func (*UpdateStreamRequest) ProtoMessage() {}
 
 func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1837,7 +2144,7 @@ func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamRequest.ProtoReflect.Descriptor instead.
 func (*UpdateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UpdateStreamRequest) GetStream() *StreamRef {
@@ -1885,7 +2192,7 @@ type UpdateStreamResponse struct {
 
 func (x *UpdateStreamResponse) Reset() {
 	*x = UpdateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1897,7 +2204,7 @@ func (x *UpdateStreamResponse) String() string {
 func (*UpdateStreamResponse) ProtoMessage() {}
 
 func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1910,7 +2217,7 @@ func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamResponse.ProtoReflect.Descriptor instead.
 func (*UpdateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UpdateStreamResponse) GetStream() *Stream {
@@ -1936,7 +2243,7 @@ type DeleteStreamRequest struct {
 
 func (x *DeleteStreamRequest) Reset() {
 	*x = DeleteStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1948,7 +2255,7 @@ func (x *DeleteStreamRequest) String() string {
 func (*DeleteStreamRequest) ProtoMessage() {}
 
 func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1961,7 +2268,7 @@ func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamRequest.ProtoReflect.Descriptor instead.
 func (*DeleteStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DeleteStreamRequest) GetStream() *StreamRef {
@@ -1996,7 +2303,7 @@ type DeleteStreamResponse struct {
 
 func (x *DeleteStreamResponse) Reset() {
 	*x = DeleteStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2008,7 +2315,7 @@ func (x *DeleteStreamResponse) String() string {
 func (*DeleteStreamResponse) ProtoMessage() {}
 
 func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2021,7 +2328,7 @@ func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamResponse.ProtoReflect.Descriptor instead.
 func (*DeleteStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteStreamResponse) GetUnheard() []*UnheardNode {
@@ -2044,7 +2351,7 @@ type TrimStreamRequest struct {
 
 func (x *TrimStreamRequest) Reset() {
 	*x = TrimStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2056,7 +2363,7 @@ func (x *TrimStreamRequest) String() string {
 func (*TrimStreamRequest) ProtoMessage() {}
 
 func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2069,7 +2376,7 @@ func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamRequest.ProtoReflect.Descriptor instead.
 func (*TrimStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TrimStreamRequest) GetStream() *StreamRef {
@@ -2095,7 +2402,7 @@ type TrimStreamResponse struct {
 
 func (x *TrimStreamResponse) Reset() {
 	*x = TrimStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2107,7 +2414,7 @@ func (x *TrimStreamResponse) String() string {
 func (*TrimStreamResponse) ProtoMessage() {}
 
 func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2120,7 +2427,7 @@ func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamResponse.ProtoReflect.Descriptor instead.
 func (*TrimStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{27}
 }
 
 // Request message for `ListDeletions`.
@@ -2138,7 +2445,7 @@ type ListDeletionsRequest struct {
 
 func (x *ListDeletionsRequest) Reset() {
 	*x = ListDeletionsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[25]
+	mi := &file_meridian_v1_streams_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2150,7 +2457,7 @@ func (x *ListDeletionsRequest) String() string {
 func (*ListDeletionsRequest) ProtoMessage() {}
 
 func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[25]
+	mi := &file_meridian_v1_streams_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +2470,7 @@ func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListDeletionsRequest) GetTenant() string {
@@ -2199,7 +2506,7 @@ type ListDeletionsResponse struct {
 
 func (x *ListDeletionsResponse) Reset() {
 	*x = ListDeletionsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[26]
+	mi := &file_meridian_v1_streams_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2211,7 +2518,7 @@ func (x *ListDeletionsResponse) String() string {
 func (*ListDeletionsResponse) ProtoMessage() {}
 
 func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[26]
+	mi := &file_meridian_v1_streams_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2224,7 +2531,7 @@ func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListDeletionsResponse) GetDeletions() []*Deletion {
@@ -2260,7 +2567,7 @@ type Deletion struct {
 
 func (x *Deletion) Reset() {
 	*x = Deletion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[27]
+	mi := &file_meridian_v1_streams_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2272,7 +2579,7 @@ func (x *Deletion) String() string {
 func (*Deletion) ProtoMessage() {}
 
 func (x *Deletion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[27]
+	mi := &file_meridian_v1_streams_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2285,7 +2592,7 @@ func (x *Deletion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deletion.ProtoReflect.Descriptor instead.
 func (*Deletion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Deletion) GetStream() *Stream {
@@ -2339,7 +2646,7 @@ type StrayEvents struct {
 
 func (x *StrayEvents) Reset() {
 	*x = StrayEvents{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[28]
+	mi := &file_meridian_v1_streams_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2351,7 +2658,7 @@ func (x *StrayEvents) String() string {
 func (*StrayEvents) ProtoMessage() {}
 
 func (x *StrayEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[28]
+	mi := &file_meridian_v1_streams_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2364,7 +2671,7 @@ func (x *StrayEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StrayEvents.ProtoReflect.Descriptor instead.
 func (*StrayEvents) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *StrayEvents) GetLane() *Lane {
@@ -2410,7 +2717,7 @@ type SettleDeletionRequest struct {
 
 func (x *SettleDeletionRequest) Reset() {
 	*x = SettleDeletionRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[29]
+	mi := &file_meridian_v1_streams_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2422,7 +2729,7 @@ func (x *SettleDeletionRequest) String() string {
 func (*SettleDeletionRequest) ProtoMessage() {}
 
 func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[29]
+	mi := &file_meridian_v1_streams_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2435,7 +2742,7 @@ func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionRequest.ProtoReflect.Descriptor instead.
 func (*SettleDeletionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SettleDeletionRequest) GetTenant() string {
@@ -2468,7 +2775,7 @@ type SettleDeletionResponse struct {
 
 func (x *SettleDeletionResponse) Reset() {
 	*x = SettleDeletionResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[30]
+	mi := &file_meridian_v1_streams_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +2787,7 @@ func (x *SettleDeletionResponse) String() string {
 func (*SettleDeletionResponse) ProtoMessage() {}
 
 func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[30]
+	mi := &file_meridian_v1_streams_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,14 +2800,14 @@ func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionResponse.ProtoReflect.Descriptor instead.
 func (*SettleDeletionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{33}
 }
 
 var File_meridian_v1_streams_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
-	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\x95\x06\n" +
+	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xcb\x06\n" +
 	"\x06Stream\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x04name\x18\x02 \x01(\v2\x16.meridian.v1.StreamRefR\x04name\x127\n" +
@@ -2512,7 +2819,9 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\fhas_contract\x18\b \x01(\bR\vhasContract\x12@\n" +
 	"\n" +
 	"compaction\x18\t \x01(\v2 .meridian.v1.LogCompactionStatusR\n" +
-	"compaction\x12/\n" +
+	"compaction\x124\n" +
+	"\atiering\x18\n" +
+	" \x01(\v2\x1a.meridian.v1.TieringStatusR\atiering\x12/\n" +
 	"\x06shards\x18- \x01(\v2\x17.meridian.v1.ShardRangeR\x06shards\x123\n" +
 	"\aregions\x18. \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\x12+\n" +
 	"\x04home\x187 \x01(\v2\x17.meridian.v1.HomeStatusR\x04home\x12\x11\n" +
@@ -2570,7 +2879,8 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\rSTATE_ERASING\x10\x03\x12\x10\n" +
 	"\fSTATE_ERASED\x10\x04\"%\n" +
 	"\rStreamRegions\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xd5\t\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xf2\n" +
+	"\n" +
 	"\x0eStreamSettings\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
@@ -2588,7 +2898,9 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x0elog_compaction\x18\r \x01(\bH\x04R\rlogCompaction\x88\x01\x01\x123\n" +
 	"\x13delete_retention_ms\x18\x0e \x01(\x04H\x05R\x11deleteRetentionMs\x88\x01\x01\x126\n" +
 	"\x15min_compaction_lag_ms\x18\x0f \x01(\x04H\x06R\x12minCompactionLagMs\x88\x01\x01\x126\n" +
-	"\x15max_compaction_lag_ms\x18\x10 \x01(\x04H\aR\x12maxCompactionLagMs\x88\x01\x01\x124\n" +
+	"\x15max_compaction_lag_ms\x18\x10 \x01(\x04H\aR\x12maxCompactionLagMs\x88\x01\x01\x121\n" +
+	"\x12local_retention_ms\x18\x11 \x01(\x04H\bR\x10localRetentionMs\x88\x01\x01\x127\n" +
+	"\x15local_retention_bytes\x18\x12 \x01(\x04H\tR\x13localRetentionBytes\x88\x01\x01\x124\n" +
 	"\aregions\x18- \x01(\v2\x1a.meridian.v1.StreamRegionsR\aregions\x127\n" +
 	"\bpriority\x18. \x01(\x0e2\x1b.meridian.v1.StreamPriorityR\bpriority\x12&\n" +
 	"\x0fdead_letters_of\x18/ \x01(\tR\rdeadLettersOf\x12-\n" +
@@ -2606,7 +2918,9 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x0f_log_compactionB\x16\n" +
 	"\x14_delete_retention_msB\x18\n" +
 	"\x16_min_compaction_lag_msB\x18\n" +
-	"\x16_max_compaction_lag_ms\"\xaf\x02\n" +
+	"\x16_max_compaction_lag_msB\x15\n" +
+	"\x13_local_retention_msB\x18\n" +
+	"\x16_local_retention_bytes\"\xaf\x02\n" +
 	"\x13LogCompactionStatus\x12<\n" +
 	"\x05state\x18\x01 \x01(\x0e2&.meridian.v1.LogCompactionStatus.StateR\x05state\x12\x1e\n" +
 	"\n" +
@@ -2619,7 +2933,39 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\fSTATE_ACTIVE\x10\x01\x12\x19\n" +
 	"\x15STATE_AWAITING_OPT_IN\x10\x02\x12\x1a\n" +
 	"\x16STATE_AWAITING_UPGRADE\x10\x03\x12\r\n" +
-	"\tSTATE_OFF\x10\x04\"\x8c\x01\n" +
+	"\tSTATE_OFF\x10\x04\"x\n" +
+	"\rTieringStatus\x12\x18\n" +
+	"\aenabled\x18\x01 \x01(\bR\aenabled\x121\n" +
+	"\aregions\x18\x02 \x03(\v2\x17.meridian.v1.RegionTierR\aregions\x12\x1a\n" +
+	"\bwarnings\x18\x03 \x03(\tR\bwarnings\"\xc0\x02\n" +
+	"\n" +
+	"RegionTier\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12\x1d\n" +
+	"\n" +
+	"has_bucket\x18\x02 \x01(\bR\thasBucket\x12\x14\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n" +
+	"\x06events\x18\x04 \x01(\x04R\x06events\x12!\n" +
+	"\fobject_bytes\x18\x05 \x01(\x04R\vobjectBytes\x12 \n" +
+	"\toldest_ms\x18\x06 \x01(\x04H\x00R\boldestMs\x88\x01\x01\x12 \n" +
+	"\tnewest_ms\x18\a \x01(\x04H\x01R\bnewestMs\x88\x01\x01\x12\x1d\n" +
+	"\n" +
+	"is_erasing\x18\b \x01(\bR\tisErasing\x12+\n" +
+	"\x04fill\x18\t \x01(\v2\x17.meridian.v1.StreamFillR\x04fillB\f\n" +
+	"\n" +
+	"_oldest_msB\f\n" +
+	"\n" +
+	"_newest_ms\"\x87\x02\n" +
+	"\n" +
+	"StreamFill\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12&\n" +
+	"\x0frequested_at_ms\x18\x02 \x01(\x04R\rrequestedAtMs\x12)\n" +
+	"\x0efinished_at_ms\x18\x03 \x01(\x04H\x00R\ffinishedAtMs\x88\x01\x01\x12#\n" +
+	"\rfilled_events\x18\x04 \x01(\x04R\ffilledEvents\x12'\n" +
+	"\x0fmissing_offsets\x18\x05 \x01(\x04R\x0emissingOffsets\x12\x14\n" +
+	"\x05error\x18\x06 \x01(\tR\x05error\x12\x1f\n" +
+	"\vaccept_loss\x18\a \x01(\bR\n" +
+	"acceptLossB\x11\n" +
+	"\x0f_finished_at_ms\"\x8c\x01\n" +
 	"\x0fRegionRetention\x12&\n" +
 	"\fretention_ms\x18\x01 \x01(\x04H\x00R\vretentionMs\x88\x01\x01\x12,\n" +
 	"\x0fretention_bytes\x18\x02 \x01(\x04H\x01R\x0eretentionBytes\x88\x01\x01B\x0f\n" +
@@ -2736,7 +3082,7 @@ func file_meridian_v1_streams_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_meridian_v1_streams_proto_goTypes = []any{
 	(StreamPriority)(0),            // 0: meridian.v1.StreamPriority
 	(CleanupPolicy)(0),             // 1: meridian.v1.CleanupPolicy
@@ -2754,96 +3100,102 @@ var file_meridian_v1_streams_proto_goTypes = []any{
 	(*StreamRegions)(nil),          // 13: meridian.v1.StreamRegions
 	(*StreamSettings)(nil),         // 14: meridian.v1.StreamSettings
 	(*LogCompactionStatus)(nil),    // 15: meridian.v1.LogCompactionStatus
-	(*RegionRetention)(nil),        // 16: meridian.v1.RegionRetention
-	(*CreateStreamRequest)(nil),    // 17: meridian.v1.CreateStreamRequest
-	(*CreateStreamResponse)(nil),   // 18: meridian.v1.CreateStreamResponse
-	(*UnheardNode)(nil),            // 19: meridian.v1.UnheardNode
-	(*GetStreamRequest)(nil),       // 20: meridian.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),      // 21: meridian.v1.GetStreamResponse
-	(*ListStreamsRequest)(nil),     // 22: meridian.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),    // 23: meridian.v1.ListStreamsResponse
-	(*UpdateStreamRequest)(nil),    // 24: meridian.v1.UpdateStreamRequest
-	(*UpdateStreamResponse)(nil),   // 25: meridian.v1.UpdateStreamResponse
-	(*DeleteStreamRequest)(nil),    // 26: meridian.v1.DeleteStreamRequest
-	(*DeleteStreamResponse)(nil),   // 27: meridian.v1.DeleteStreamResponse
-	(*TrimStreamRequest)(nil),      // 28: meridian.v1.TrimStreamRequest
-	(*TrimStreamResponse)(nil),     // 29: meridian.v1.TrimStreamResponse
-	(*ListDeletionsRequest)(nil),   // 30: meridian.v1.ListDeletionsRequest
-	(*ListDeletionsResponse)(nil),  // 31: meridian.v1.ListDeletionsResponse
-	(*Deletion)(nil),               // 32: meridian.v1.Deletion
-	(*StrayEvents)(nil),            // 33: meridian.v1.StrayEvents
-	(*SettleDeletionRequest)(nil),  // 34: meridian.v1.SettleDeletionRequest
-	(*SettleDeletionResponse)(nil), // 35: meridian.v1.SettleDeletionResponse
-	nil,                            // 36: meridian.v1.StreamSettings.LabelsEntry
-	nil,                            // 37: meridian.v1.StreamSettings.RegionRetentionEntry
-	(*StreamRef)(nil),              // 38: meridian.v1.StreamRef
-	(*Origin)(nil),                 // 39: meridian.v1.Origin
-	(*Lane)(nil),                   // 40: meridian.v1.Lane
+	(*TieringStatus)(nil),          // 16: meridian.v1.TieringStatus
+	(*RegionTier)(nil),             // 17: meridian.v1.RegionTier
+	(*StreamFill)(nil),             // 18: meridian.v1.StreamFill
+	(*RegionRetention)(nil),        // 19: meridian.v1.RegionRetention
+	(*CreateStreamRequest)(nil),    // 20: meridian.v1.CreateStreamRequest
+	(*CreateStreamResponse)(nil),   // 21: meridian.v1.CreateStreamResponse
+	(*UnheardNode)(nil),            // 22: meridian.v1.UnheardNode
+	(*GetStreamRequest)(nil),       // 23: meridian.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),      // 24: meridian.v1.GetStreamResponse
+	(*ListStreamsRequest)(nil),     // 25: meridian.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),    // 26: meridian.v1.ListStreamsResponse
+	(*UpdateStreamRequest)(nil),    // 27: meridian.v1.UpdateStreamRequest
+	(*UpdateStreamResponse)(nil),   // 28: meridian.v1.UpdateStreamResponse
+	(*DeleteStreamRequest)(nil),    // 29: meridian.v1.DeleteStreamRequest
+	(*DeleteStreamResponse)(nil),   // 30: meridian.v1.DeleteStreamResponse
+	(*TrimStreamRequest)(nil),      // 31: meridian.v1.TrimStreamRequest
+	(*TrimStreamResponse)(nil),     // 32: meridian.v1.TrimStreamResponse
+	(*ListDeletionsRequest)(nil),   // 33: meridian.v1.ListDeletionsRequest
+	(*ListDeletionsResponse)(nil),  // 34: meridian.v1.ListDeletionsResponse
+	(*Deletion)(nil),               // 35: meridian.v1.Deletion
+	(*StrayEvents)(nil),            // 36: meridian.v1.StrayEvents
+	(*SettleDeletionRequest)(nil),  // 37: meridian.v1.SettleDeletionRequest
+	(*SettleDeletionResponse)(nil), // 38: meridian.v1.SettleDeletionResponse
+	nil,                            // 39: meridian.v1.StreamSettings.LabelsEntry
+	nil,                            // 40: meridian.v1.StreamSettings.RegionRetentionEntry
+	(*StreamRef)(nil),              // 41: meridian.v1.StreamRef
+	(*Origin)(nil),                 // 42: meridian.v1.Origin
+	(*Lane)(nil),                   // 43: meridian.v1.Lane
 }
 var file_meridian_v1_streams_proto_depIdxs = []int32{
-	38, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
+	41, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
 	14, // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
 	1,  // 2: meridian.v1.Stream.effective_cleanup_policy:type_name -> meridian.v1.CleanupPolicy
 	15, // 3: meridian.v1.Stream.compaction:type_name -> meridian.v1.LogCompactionStatus
-	11, // 4: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
-	12, // 5: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
-	9,  // 6: meridian.v1.Stream.home:type_name -> meridian.v1.HomeStatus
-	6,  // 7: meridian.v1.Stream.restored_from:type_name -> meridian.v1.StreamSource
-	7,  // 8: meridian.v1.StreamSource.origins:type_name -> meridian.v1.OriginMapping
-	6,  // 9: meridian.v1.StreamSource.earlier:type_name -> meridian.v1.StreamSource
-	39, // 10: meridian.v1.OriginMapping.source:type_name -> meridian.v1.Origin
-	39, // 11: meridian.v1.OriginMapping.target:type_name -> meridian.v1.Origin
-	10, // 12: meridian.v1.HomeStatus.segments:type_name -> meridian.v1.HomeSegment
-	2,  // 13: meridian.v1.HomeSegment.kind:type_name -> meridian.v1.HomeSegment.Kind
-	3,  // 14: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
-	36, // 15: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
-	37, // 16: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
-	1,  // 17: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	13, // 18: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
-	0,  // 19: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
-	8,  // 20: meridian.v1.StreamSettings.home:type_name -> meridian.v1.HomeSettings
-	4,  // 21: meridian.v1.LogCompactionStatus.state:type_name -> meridian.v1.LogCompactionStatus.State
-	38, // 22: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	14, // 23: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	5,  // 24: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
-	19, // 25: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	38, // 26: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	5,  // 27: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
-	5,  // 28: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
-	38, // 29: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	14, // 30: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	5,  // 31: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
-	38, // 32: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	19, // 33: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	38, // 34: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	32, // 35: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
-	5,  // 36: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
-	19, // 37: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
-	33, // 38: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
-	40, // 39: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
-	33, // 40: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
-	16, // 41: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
-	17, // 42: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
-	20, // 43: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
-	22, // 44: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
-	24, // 45: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
-	26, // 46: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
-	28, // 47: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
-	30, // 48: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
-	34, // 49: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
-	18, // 50: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
-	21, // 51: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
-	23, // 52: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
-	25, // 53: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
-	27, // 54: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
-	29, // 55: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
-	31, // 56: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
-	35, // 57: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
-	50, // [50:58] is the sub-list for method output_type
-	42, // [42:50] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	16, // 4: meridian.v1.Stream.tiering:type_name -> meridian.v1.TieringStatus
+	11, // 5: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
+	12, // 6: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
+	9,  // 7: meridian.v1.Stream.home:type_name -> meridian.v1.HomeStatus
+	6,  // 8: meridian.v1.Stream.restored_from:type_name -> meridian.v1.StreamSource
+	7,  // 9: meridian.v1.StreamSource.origins:type_name -> meridian.v1.OriginMapping
+	6,  // 10: meridian.v1.StreamSource.earlier:type_name -> meridian.v1.StreamSource
+	42, // 11: meridian.v1.OriginMapping.source:type_name -> meridian.v1.Origin
+	42, // 12: meridian.v1.OriginMapping.target:type_name -> meridian.v1.Origin
+	10, // 13: meridian.v1.HomeStatus.segments:type_name -> meridian.v1.HomeSegment
+	2,  // 14: meridian.v1.HomeSegment.kind:type_name -> meridian.v1.HomeSegment.Kind
+	3,  // 15: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
+	39, // 16: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
+	40, // 17: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
+	1,  // 18: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	13, // 19: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
+	0,  // 20: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
+	8,  // 21: meridian.v1.StreamSettings.home:type_name -> meridian.v1.HomeSettings
+	4,  // 22: meridian.v1.LogCompactionStatus.state:type_name -> meridian.v1.LogCompactionStatus.State
+	17, // 23: meridian.v1.TieringStatus.regions:type_name -> meridian.v1.RegionTier
+	18, // 24: meridian.v1.RegionTier.fill:type_name -> meridian.v1.StreamFill
+	41, // 25: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	14, // 26: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	5,  // 27: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
+	22, // 28: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	41, // 29: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	5,  // 30: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
+	5,  // 31: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
+	41, // 32: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	14, // 33: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	5,  // 34: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
+	41, // 35: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	22, // 36: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	41, // 37: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	35, // 38: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
+	5,  // 39: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
+	22, // 40: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
+	36, // 41: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
+	43, // 42: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
+	36, // 43: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
+	19, // 44: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
+	20, // 45: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
+	23, // 46: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
+	25, // 47: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
+	27, // 48: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
+	29, // 49: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
+	31, // 50: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
+	33, // 51: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
+	37, // 52: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
+	21, // 53: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
+	24, // 54: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
+	26, // 55: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
+	28, // 56: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
+	30, // 57: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
+	32, // 58: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
+	34, // 59: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
+	38, // 60: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
+	53, // [53:61] is the sub-list for method output_type
+	45, // [45:53] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_streams_proto_init() }
@@ -2854,14 +3206,16 @@ func file_meridian_v1_streams_proto_init() {
 	file_meridian_v1_common_proto_init()
 	file_meridian_v1_streams_proto_msgTypes[0].OneofWrappers = []any{}
 	file_meridian_v1_streams_proto_msgTypes[9].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[11].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[12].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[13].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[14].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_streams_proto_rawDesc), len(file_meridian_v1_streams_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   33,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -489,7 +489,7 @@ type LaneReading struct {
 	End uint64 `protobuf:"varint,4,opt,name=end,proto3" json:"end,omitempty"`
 	// Total size of all batches since offset 0, in bytes.
 	Bytes uint64 `protobuf:"varint,5,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// The part of `bytes` that this region retains. 0 once the stream is deleted.
+	// The part of `bytes` that this region retains on its nodes. 0 once the stream is deleted.
 	KeptBytes uint64 `protobuf:"varint,6,opt,name=kept_bytes,json=keptBytes,proto3" json:"kept_bytes,omitempty"`
 	// True if the stream and origin existed before metering started. Data that is in the lane when its shard is first
 	// read is not counted as usage.
@@ -498,7 +498,13 @@ type LaneReading struct {
 	// `bytes` may be an estimate.
 	UnfetchedFrom uint64 `protobuf:"varint,8,opt,name=unfetched_from,json=unfetchedFrom,proto3" json:"unfetched_from,omitempty"`
 	// End of the range that starts at `unfetched_from`.
-	UnfetchedTo   uint64 `protobuf:"varint,9,opt,name=unfetched_to,json=unfetchedTo,proto3" json:"unfetched_to,omitempty"`
+	UnfetchedTo uint64 `protobuf:"varint,9,opt,name=unfetched_to,json=unfetchedTo,proto3" json:"unfetched_to,omitempty"`
+	// Bytes that this region retains only in tiered storage. 0 once the stream is deleted.
+	TieredBytes uint64 `protobuf:"varint,10,opt,name=tiered_bytes,json=tieredBytes,proto3" json:"tiered_bytes,omitempty"`
+	// Total bytes that this region has copied from other regions to fill the lane's gaps.
+	FilledBytes uint64 `protobuf:"varint,11,opt,name=filled_bytes,json=filledBytes,proto3" json:"filled_bytes,omitempty"`
+	// Version of the stream's tiered storage in this region, which orders readings with the same `seq`. 0 if it has none.
+	TierVersion   uint64 `protobuf:"varint,12,opt,name=tier_version,json=tierVersion,proto3" json:"tier_version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -592,6 +598,27 @@ func (x *LaneReading) GetUnfetchedFrom() uint64 {
 func (x *LaneReading) GetUnfetchedTo() uint64 {
 	if x != nil {
 		return x.UnfetchedTo
+	}
+	return 0
+}
+
+func (x *LaneReading) GetTieredBytes() uint64 {
+	if x != nil {
+		return x.TieredBytes
+	}
+	return 0
+}
+
+func (x *LaneReading) GetFilledBytes() uint64 {
+	if x != nil {
+		return x.FilledBytes
+	}
+	return 0
+}
+
+func (x *LaneReading) GetTierVersion() uint64 {
+	if x != nil {
+		return x.TierVersion
 	}
 	return 0
 }
@@ -1383,7 +1410,7 @@ const file_meridian_v1_usage_proto_rawDesc = "" +
 	"\x05at_ms\x18\x06 \x01(\x04R\x04atMs\x12\x1d\n" +
 	"\n" +
 	"through_ms\x18\a \x01(\x04R\tthroughMs\x12.\n" +
-	"\x05lanes\x18\b \x03(\v2\x18.meridian.v1.LaneReadingR\x05lanes\"\x88\x02\n" +
+	"\x05lanes\x18\b \x03(\v2\x18.meridian.v1.LaneReadingR\x05lanes\"\xf1\x02\n" +
 	"\vLaneReading\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\rR\x06tenant\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x1c\n" +
@@ -1394,7 +1421,11 @@ const file_meridian_v1_usage_proto_rawDesc = "" +
 	"kept_bytes\x18\x06 \x01(\x04R\tkeptBytes\x12\x1a\n" +
 	"\bpredates\x18\a \x01(\bR\bpredates\x12%\n" +
 	"\x0eunfetched_from\x18\b \x01(\x04R\runfetchedFrom\x12!\n" +
-	"\funfetched_to\x18\t \x01(\x04R\vunfetchedTo\"~\n" +
+	"\funfetched_to\x18\t \x01(\x04R\vunfetchedTo\x12!\n" +
+	"\ftiered_bytes\x18\n" +
+	" \x01(\x04R\vtieredBytes\x12!\n" +
+	"\ffilled_bytes\x18\v \x01(\x04R\vfilledBytes\x12!\n" +
+	"\ftier_version\x18\f \x01(\x04R\vtierVersion\"~\n" +
 	"\vStreamLives\x12\x1d\n" +
 	"\n" +
 	"after_fact\x18\x01 \x01(\x04R\tafterFact\x12!\n" +

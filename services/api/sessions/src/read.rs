@@ -148,10 +148,18 @@ impl ProtocolSession {
             let results = self.read_available_lanes(fetches, &bucket_waits).await;
             let (loading_lanes, waits): (BTreeSet<Lane>, Vec<BucketWait>) =
                 bucket_waits.into_inner().into_iter().unzip();
-            let is_empty = |result: &Result<FetchedLane, ApiError>| {
-                result.as_ref().is_ok_and(|lane| lane.batches.is_empty())
+            // A lane can have events without returning any, if the caller asked only for its bounds.
+            let has_nothing = |(fetch, result): (&LaneFetch, &Result<FetchedLane, ApiError>)| {
+                result.as_ref().is_ok_and(|lane| {
+                    let end = if fetch.read_committed { lane.stable_offset } else { lane.end_offset };
+                    lane.batches.is_empty()
+                        && (fetch.from_offset >= end || loading_lanes.contains(&fetch.lane))
+                })
             };
-            if waits.is_empty() || !results.iter().all(is_empty) || Instant::now() >= deadline {
+            if waits.is_empty()
+                || !fetches.iter().zip(&results).all(has_nothing)
+                || Instant::now() >= deadline
+            {
                 return results;
             }
             let mut other_lanes: Vec<Lane> = fetches.iter().map(|fetch| fetch.lane).collect();

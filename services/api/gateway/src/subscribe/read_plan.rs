@@ -299,6 +299,11 @@ impl ReadPlan {
         Some(PlannedRead { lane, shard, from_offset, source: self.source_of(shard) })
     }
 
+    /// Returns the queued lanes and their next offsets, in the order of their reads.
+    pub fn queued_positions(&self) -> impl Iterator<Item = (Lane, Offset)> {
+        self.lanes_to_read.iter().map(|lane| (*lane, self.cursor.next(lane.origin, lane.partition)))
+    }
+
     /// Returns whether the reader expects a specific next offset in `lane`.
     pub fn has_known_start_offset(&self, lane: Lane) -> bool {
         self.expects_start_at_offset_zero || self.cursor.has(lane.origin, lane.partition)

@@ -20,7 +20,7 @@ use super::bucket_wait::{BucketWait, wait_for_bucket};
 use super::errors::unavailable_error;
 
 /// The least that a load counts against the limit. This bounds the number of loads.
-const MIN_LOAD_BYTES: u64 = 32 << 10;
+const MIN_LOAD_BYTES: u64 = 16 << 10;
 /// How long a failure is remembered, and how long an unread result is protected from eviction.
 const RESULT_HOLD_TIME: Duration = Duration::from_secs(1);
 /// If a load is this old and none has succeeded for as long, readers get an error, so that they try other regions.
@@ -225,7 +225,10 @@ impl SharedLoads {
     /// Divides half of the memory among the lanes that are being read.
     pub fn bytes_per_lane(&self) -> u64 {
         let (table, now) = (self.table.lock(), Instant::now());
-        let active = table.loads.iter().filter(|(_, load)| now - load.touched_at < STALL_TIMEOUT);
+        let active = table
+            .loads
+            .iter()
+            .filter(|(_, load)| load.usage != Usage::Consumed && now - load.touched_at < STALL_TIMEOUT);
         let mut lanes: Vec<Lane> = active.map(|((source, _), _)| source.lane).collect();
         lanes.dedup();
         self.max_bytes / 2 / lanes.len().max(1) as u64

@@ -195,11 +195,11 @@ impl TieredLane {
             let (path, lane) = (piece.segment.name.path(), self.lane);
             return Err(damaged_error(format!("object {path} lacks offset {from} of lane {lane}")));
         };
-        if batches.len() == unread.len() {
+        let is_lookup = max_bytes <= 1;
+        if batches.len() == unread.len() || (is_lookup && is_first_reader) {
             loads.mark_consumed(piece.source(), from);
         }
-        // A limit of one byte marks a single lookup.
-        if is_first_reader && max_bytes > 1 && chunk_end < before {
+        if is_first_reader && !is_lookup && chunk_end < before {
             let window_bytes = (2 * chunk.window_bytes).min(MAX_READ_AHEAD_BYTES).min(loads.bytes_per_lane());
             tokio::spawn(self.clone().read_ahead(chunk_end, before, window_bytes));
         }
@@ -208,7 +208,7 @@ impl TieredLane {
     }
 
     /// Ignores errors, which the reader gets when it reaches their offsets.
-    async fn read_ahead(self, mut from: Offset, before: Offset, window_bytes: u64) {
+    pub async fn read_ahead(self, mut from: Offset, before: Offset, window_bytes: u64) {
         let (mut remaining_bytes, mut pieces) = (window_bytes, Vec::new());
         while remaining_bytes >= BLOCK_BYTES as u64 && from < before && pieces.len() < MAX_READ_AHEAD_PIECES {
             let found = self.tier().store().find_piece(&self.root, Seek::offset(self.lane, from)).await;

@@ -6,6 +6,6 @@ mod chunks;
 pub(crate) mod digests;
 pub mod extents;
 pub mod monitor;
-pub(crate) mod read;
+pub mod read;
 
 pub use crate::bucket::{access, bucket_wait, errors};

@@ -8,6 +8,7 @@ use meridian_wire::ApiError;
 
 use super::catalog_sync::ExplainedLosses;
 use super::chunks::TieredLane;
+use crate::blocking::run_blocking;
 use crate::gap_search::{ReadMode, split_at_gap};
 use crate::lane_read::LaneBatch;
 use crate::local_batches::{abort_quarantined_batches, clip_before};
@@ -62,6 +63,20 @@ pub(crate) async fn complete_read(
         ExplainedLosses::find(reads, lane.stream).await?.check(lane, before)?;
         is_catalog_checked = true;
     }
+}
+
+/// Starts to load the evicted batches that a reader will next need from a local lane. The read reports any error.
+pub fn prefetch_lane(reads: &ReadRouter, lane: Lane, from: Offset, max_bytes: usize) {
+    let catalog = reads.catalog().state();
+    let from = from.max(catalog.trimmed_before_offset(lane));
+    let Ok(Some(tiered)) = TieredLane::open(reads, &catalog, lane, from, Offset(u64::MAX)) else { return };
+    let reader = reads.shard_host().reader();
+    tokio::spawn(async move {
+        if let Ok(Some(state)) = run_blocking(move || reader.lane_state(lane)).await {
+            let window_bytes = tiered.tier().loads.bytes_per_lane().min(max_bytes as u64);
+            tiered.read_ahead(from, state.start_offset, window_bytes).await;
+        }
+    });
 }
 
 /// Ends a read at `before`, which must be after the start of the first batch or of its hole.

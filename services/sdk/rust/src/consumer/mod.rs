@@ -192,6 +192,8 @@ pub struct Consumer {
     failing_since: Option<Instant>,
     /// When a node first and last reported that the next batch to read is corrupt.
     first_and_last_corruption_at: Option<(Instant, Instant)>,
+    /// When tiered storage first failed at this cursor.
+    tier_failure: Option<(Instant, Option<Cursor>)>,
     stall_reporter: StallReporter,
 }
 
@@ -268,6 +270,7 @@ impl Consumer {
             backoff,
             retry_at: None,
             failing_since: None,
+            tier_failure: None,
             first_and_last_corruption_at: None,
             stall_reporter: StallReporter::default(),
         })
@@ -477,10 +480,14 @@ impl Consumer {
                     }
                     continue;
                 }
-                Some(Err(status)) => self.client.retry_if_key_rotated(
-                    fault::classify_status(&status),
-                    subscription.authorization.as_ref(),
-                ),
+                Some(Err(status)) => {
+                    let fault = self.client.retry_if_key_rotated(
+                        fault::classify_status(&status),
+                        subscription.authorization.as_ref(),
+                    );
+                    self.track_tier_failure(&status);
+                    fault
+                }
                 None => CallFailure::from_transport_failure("the server ended the subscription"),
             };
             self.on_failure(fault)?;
@@ -591,6 +598,17 @@ impl Consumer {
             }
         }
         Ok(())
+    }
+
+    /// Counts a failure of the bucket towards the timeout until the cursor advances, although each resubscription succeeds.
+    fn track_tier_failure(&mut self, status: &Status) {
+        if ApiError::from_status(status)
+            .is_some_and(|error| error.reason == Reason::NotReady && error.metadata.contains_key("tier"))
+        {
+            let cursor = self.position.cursor().cloned();
+            self.tier_failure.take_if(|(_, failed_at)| *failed_at != cursor);
+            self.failing_since = Some(self.tier_failure.get_or_insert((Instant::now(), cursor)).0);
+        }
     }
 
     /// Drops the subscription and schedules a retry, or returns the error if it is final.

@@ -1,5 +1,6 @@
 //! Reads the next batches of a subscription and sends them.
 
+use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -28,10 +29,14 @@ use meridian_reads::lane_read::{LaneBatch, LaneRead, damaged_batch_error, to_rea
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::peers::PeerError;
 use meridian_reads::read_source::ReadSource;
+use meridian_reads::tier::bucket_wait::unless_waiting_for_bucket;
 use meridian_reads::tier::errors::is_tier_error;
+use meridian_reads::tier::read::prefetch_lane;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
+/// Number of further lanes that a subscription starts to load while it waits for the bucket.
+const MAX_PREFETCHED_LANES: usize = 16;
 /// The gap reason for events that are no longer retained.
 const GAP_REASON_NOT_RETAINED: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
 /// The gap reason for events of a transaction whose outcome is unknown.
@@ -466,7 +471,19 @@ impl Subscription {
             holds_memory_permit: false,
         };
         let mut gap = self.gaps_read_remotely.remove(&lane);
-        let read_result = match self.with_keepalive(out, reader.read(&mut gap)).await? {
+        let read_result =
+            self.with_keepalive(out, unless_waiting_for_bucket(pin!(reader.read(&mut gap)))).await?;
+        let read_result = match read_result {
+            Ok(read_result) => read_result,
+            Err(_) => {
+                // Lanes are read one at a time, so their waits for the bucket would add up.
+                for (next_lane, offset) in self.plan.queued_positions().take(MAX_PREFETCHED_LANES) {
+                    prefetch_lane(gateway.reads(), next_lane, offset, limit);
+                }
+                self.with_keepalive(out, Box::pin(reader.read(&mut gap))).await?
+            }
+        };
+        let read_result = match read_result {
             // A reader without a start offset fills no gaps, but still needs what this region's bucket holds.
             Err(PeerError::Rejected(error))
                 if is_tier_error(&error)
@@ -506,7 +523,16 @@ impl Subscription {
                 self.plan.mark_lane_lagging(lane);
                 Ok(None)
             }
-            (Err(PeerError::Rejected(error)), _) => Err(error.into()),
+            (Err(PeerError::Rejected(error)), _) => {
+                // Clients resubscribe without reporting a transient error, but they log a warning.
+                if is_tier_error(&error)
+                    && let ResponseKind::Mark(mark) = self.build_mark()
+                {
+                    let mark = v1::Mark { warning: error.message.clone(), caught_up: false, ..mark };
+                    Box::pin(self.send(out, ResponseKind::Mark(mark))).await?;
+                }
+                Err(error.into())
+            }
             (Err(PeerError::Unreachable(reason)), source) => {
                 tracing::debug!(%shard, reason, "cannot read from a node because it is unreachable; trying another node");
                 if let ReadSource::Peer(node) = source {

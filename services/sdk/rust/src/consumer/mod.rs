@@ -696,9 +696,9 @@ impl Consumer {
             return fault;
         }
         let timeout = self.options.timeout;
-        let recent_damage_report_times = self
-            .first_and_last_corruption_at
-            .filter(|(_, last_reported_at)| now.saturating_duration_since(*last_reported_at) < timeout);
+        let recent_damage_report_times = self.first_and_last_corruption_at.filter(|(_, last_reported_at)| {
+            now.saturating_duration_since(*last_reported_at) < timeout.max(MAX_DAMAGE_REPORT_INTERVAL)
+        });
         let first_reported_at =
             recent_damage_report_times.map_or(now, |(first_reported_at, _)| first_reported_at);
         self.first_and_last_corruption_at = Some((first_reported_at, now));
@@ -714,6 +714,8 @@ impl Consumer {
 const STREAM_RECREATE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Delay before rereading damaged data. It gives a repair time to finish, because reopening a subscription is costly.
 const DAMAGED_READ_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Reports that are closer than this concern the same damage. A node waits 10 seconds for a repair before each report.
+const MAX_DAMAGE_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 impl Subscription {

@@ -471,8 +471,8 @@ mod tests {
             ("schema", "register diff config contract clients asyncapi"),
             ("shard", "grow repair"),
             ("sink", "run"),
-            ("stream", "trim recover forget"),
-            ("tenant", "home"),
+            ("stream", "trim fill recover forget"),
+            ("tenant", "home keys rotate-key"),
             ("transaction", "skip excluded"),
             ("upgrade", "finalize"),
         ];

@@ -1,5 +1,8 @@
 //! Runs reads of the bucket in their own tasks, shares them between readers, and caches their results. Running and
 //! finished loads count against one memory limit.
+//!
+//! A finished *lookup* is exempt, and stays until its reader is done or gone. An interrupted read starts again with its
+//! lookups, so it would never finish if its own loads could evict them.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -25,6 +28,7 @@ const MIN_LOAD_BYTES: u64 = 16 << 10;
 const RESULT_HOLD_TIME: Duration = Duration::from_secs(1);
 /// If a load is this old and none has succeeded for as long, readers get an error, so that they try other regions.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+const IDLE_LOOKUP_LIFETIME: Duration = Duration::from_secs(5);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const FULL_CACHE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -40,6 +44,7 @@ pub(crate) struct Source {
 
 pub(crate) struct Request<T> {
     pub offsets: Range<Offset>,
+    /// Zero for a lookup.
     pub bytes: u64,
     pub read: BoxFuture<'static, Result<T, ApiError>>,
 }
@@ -71,6 +76,7 @@ struct Table {
     loads: BTreeMap<(Source, Offset), Load>,
     used_bytes: u64,
     last_success_at: Option<Instant>,
+    pruned_at: Option<Instant>,
 }
 
 impl Table {
@@ -88,8 +94,12 @@ impl Table {
     /// touched recently are evicted only up to `max_usage`.
     fn shrink_to(&mut self, max_bytes: u64, max_usage: Usage) -> bool {
         let now = Instant::now();
+        if self.pruned_at.is_none_or(|pruned_at| now - pruned_at > RESULT_HOLD_TIME) {
+            self.loads.retain(|_, load| load.bytes > 0 || now - load.touched_at < IDLE_LOOKUP_LIFETIME);
+            self.pruned_at = Some(now);
+        }
         while self.used_bytes > max_bytes {
-            let finished = self.loads.iter().filter(|(_, load)| load.outcome.is_some());
+            let finished = self.loads.iter().filter(|(_, load)| load.outcome.is_some() && load.bytes > 0);
             let candidates = finished.map(|(key, load)| {
                 let is_idle = now - load.touched_at > RESULT_HOLD_TIME;
                 (load.usage <= max_usage || is_idle, (load.usage != Usage::Consumed, load.touched_at, *key))
@@ -187,7 +197,7 @@ impl SharedLoads {
         Request { offsets, bytes, read }: Request<T>,
         max_evicted_usage: Usage,
     ) -> Option<Offset> {
-        let (key, bytes) = ((source, offsets.end), bytes.max(MIN_LOAD_BYTES));
+        let (key, is_lookup, bytes) = ((source, offsets.end), bytes == 0, bytes.max(MIN_LOAD_BYTES));
         let mut table = self.table.lock();
         if table.loads.get(&key).is_some_and(|load| load.outcome.is_none() || load.start <= offsets.start) {
             return Some(offsets.end);
@@ -209,6 +219,10 @@ impl SharedLoads {
             table.last_success_at = table.last_success_at.max(outcome.is_ok().then_some(now));
             if let Some(load) = table.loads.get_mut(&key) {
                 (load.outcome, load.touched_at) = (Some(outcome), now);
+                if is_lookup {
+                    load.bytes = 0;
+                    table.used_bytes -= bytes;
+                }
             }
             drop(finished);
         });
@@ -217,8 +231,11 @@ impl SharedLoads {
 
     /// Records that a reader has finished with the load that contains `offset`.
     pub fn mark_consumed(&self, source: Source, offset: Offset) {
-        if let Some((_, load)) = self.table.lock().find(source, offset) {
-            load.usage = Usage::Consumed;
+        let mut table = self.table.lock();
+        match table.find(source, offset) {
+            Some((end, load)) if load.bytes == 0 => table.remove((source, end)),
+            Some((_, load)) if load.outcome.is_some() => load.usage = Usage::Consumed,
+            _ => {}
         }
     }
 
@@ -251,6 +268,7 @@ mod tests {
     use meridian_types::StreamId;
 
     use super::*;
+    use crate::bucket::bucket_wait::unless_waiting_for_bucket;
 
     const LATENCY: Duration = Duration::from_millis(100);
 
@@ -279,6 +297,24 @@ mod tests {
         loads.mark_consumed(source(), Offset(10));
         assert_eq!(loads.prefetch(source(), request(20, LATENCY)), Some(Offset(30)));
         assert_eq!(get(&loads, 25, LATENCY).await, Ok(20));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn interrupted_read_finishes_without_a_cache() {
+        let (loads, start) = (SharedLoads::new(0), Instant::now());
+        let read = || async {
+            for offset in [0, 10] {
+                loads
+                    .get(source(), Offset(offset), || Request { bytes: 0, ..request(offset, LATENCY) })
+                    .await
+                    .unwrap();
+            }
+            assert_eq!(get(&loads, 20, LATENCY).await, Ok(20));
+        };
+        while let Err(wait) = unless_waiting_for_bucket(Box::pin(read())).await {
+            wait.await;
+            assert!(start.elapsed() < 4 * LATENCY, "a request was repeated");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -141,10 +141,11 @@ impl TieredLane {
                 Ok(Some(IndexedPiece { segment, piece, blocks }))
             })
         };
-        let source = Source { lane: self.lane, object: self.root.name, time: None };
-        let (piece, _) = self.tier().loads.get(source, from, request).await?;
-        self.tier().loads.mark_consumed(source, from);
-        Ok(piece)
+        Ok(self.tier().loads.get(self.lookup_source(None), from, request).await?.0)
+    }
+
+    fn lookup_source(&self, time: Option<Timestamp>) -> Source {
+        Source { lane: self.lane, object: self.root.name, time }
     }
 
     /// Returns the base offset of the first batch that ends after `from` and has an event at or after `time`.
@@ -156,7 +157,7 @@ impl TieredLane {
                 Ok(store.read(&root, seek, 1).await?.first().map(|batch| batch.base_offset))
             })
         };
-        let source = Source { lane: self.lane, object: self.root.name, time: Some(time) };
+        let source = self.lookup_source(Some(time));
         Ok(*self.tier().loads.get(source, from, request).await?.0)
     }
 
@@ -173,12 +174,13 @@ impl TieredLane {
             return Ok(Vec::new());
         };
         let (loads, RangeSummary { start, end, .. }) = (&self.tier().loads, piece.piece.summary);
-        let from = from.max(start);
+        let (lookup_offset, from) = (from, from.max(start));
         let request = || {
             let bytes = loads.bytes_per_lane().min(max_bytes as u64);
             self.chunk_request(piece, piece.blocks_from(from, bytes), bytes.max(BLOCK_BYTES as u64))
         };
         let (chunk, is_first_reader) = loads.get(piece.source(), from, request).await?;
+        loads.mark_consumed(self.lookup_source(None), lookup_offset);
         let unread = &chunk.batches[chunk.batches.partition_point(|batch| batch.next_offset() <= from)..];
         let (mut batches, mut bytes) = (Vec::new(), 0);
         // The piece may have been narrowed since the chunk was loaded.

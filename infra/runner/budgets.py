@@ -57,6 +57,7 @@ BUDGETS = {
     "chaos:machines": Budget(cpu=150, elapsed=355),
     "chaos:storage": Budget(cpu=185, elapsed=135),
     "chaos:other": Budget(cpu=455, elapsed=415),
+    "sim:tiering": Budget(cpu=180, elapsed=120),
     "sim:coverage": Budget(cpu=360, elapsed=210),
     "model:ordered-1": Budget(cpu=145, elapsed=125),
     "model:regional-1": Budget(cpu=145, elapsed=115),

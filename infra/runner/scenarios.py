@@ -191,7 +191,7 @@ def released(in_rotation: bool) -> Iterator[Step]:
 GATE = [
     chaos("smoke"),
     simulation("smoke"),
-    rust_tests("sim:nodes", nextest(NODE_SIMULATION_TESTS), covers=NODE_SIMULATION_FILES),
+    rust_tests("sim:nodes", nextest(f"{NODE_SIMULATION_TESTS} & not test(/^tiering_/)"), covers=NODE_SIMULATION_FILES),
     model("home-1"),
     *map(client, ["go", *PACKAGED_CLIENTS]),
 ]
@@ -204,6 +204,7 @@ ROTATION = [
     chaos("storage", *DATA_PATH),
     chaos("other", "infra/observability/*", *SERVER),
     simulation("coverage"),
+    rust_tests("sim:tiering", nextest(f"{NODE_SIMULATION_TESTS} & test(/^tiering_/)"), covers=NODE_SIMULATION_FILES),
     *map(model, ["ordered-1", "regional-1", "regional-3", "home-3"]),
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),

@@ -116,6 +116,27 @@ fn log_compaction_runs_through_a_failover() {
     );
 }
 
+/// The tests whose names start with `tiering_` run in the rotation.
+#[test]
+fn tiering_runs_through_crashes_and_a_hung_bucket() {
+    next_seed_reaches(
+        "90118",
+        &["1 x 3", "HungBucket"],
+        &[
+            "bucket: node crashed",
+            "tiering: deleted stream left the buckets",
+            "tiering: events left the disks",
+            "tiering: read by offset and time over both protocols",
+            "tiering: run with cold reads",
+        ],
+    );
+}
+
+#[test]
+fn tiering_mutant_is_caught() {
+    assert!(simulator(&["mutants", "EvictBeforeUpload"], 0).contains("caught in run"));
+}
+
 #[test]
 fn a_mutant_is_caught() {
     assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));

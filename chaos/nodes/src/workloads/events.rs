@@ -165,6 +165,9 @@ async fn subscribe(
     }
     let stream = reading.other_stream.as_ref().unwrap_or(&writer.stream);
     let mut consumer = writer.clients[region].consumer(stream, options)?;
+    if let Some(time) = reading.start_time {
+        consumer = consumer.not_before(time);
+    }
     if reading.is_latest_by_key {
         consumer = consumer.latest_by_key();
     }

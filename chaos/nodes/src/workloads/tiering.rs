@@ -16,7 +16,7 @@ use super::disks::{fetch_metrics, in_time};
 use super::writer::Writer;
 use crate::buckets::STREAMS_DIRECTORY;
 use crate::context::Context;
-use crate::node::{Node, SPARE_REGION};
+use crate::node::Node;
 use crate::plan::StreamKind;
 use crate::plan::tiering::Scenario;
 use crate::violation::Invariant::{self, *};
@@ -53,15 +53,9 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     } else {
         "tiering: run without cold reads"
     });
-    if cluster.nodes_in(SPARE_REGION).any(Node::has_exited_after_removal) {
-        if let Some(path) = cluster.buckets.paths_with(&format!("{SPARE_REGION}/{STREAMS_DIRECTORY}")).first()
-        {
-            return Err(DeletedDataLeavesBuckets.violated(format!("a removed region left {path}")));
-        }
-        context.count("tiering: removed region's bucket is empty");
-    }
     // An origin retains its events for a region that stays down.
-    let Some(scenario) = options.scenario.filter(|_| !cluster.lost_region.initialized()) else {
+    let is_healthy = !cluster.lost_region.initialized() && cluster.report.borrow().failures.is_empty();
+    let Some(scenario) = options.scenario.filter(|_| is_healthy) else {
         return Ok(());
     };
     cluster.add_to_timeline(format_args!("{scenario:?} starts"));

@@ -39,7 +39,7 @@ pub struct Reading {
     pub is_slow: bool,
     /// A reader without an initial cursor starts at the oldest retained event, and needs no gap for older ones.
     pub has_initial_cursor: bool,
-    /// Applies until the reader has a cursor.
+    /// The earliest event timestamp that the reader asks for.
     pub start_time: Option<Timestamp>,
     pub events: Vec<ReadEvent>,
     pub gaps: Vec<(Lane, Range<Offset>)>,

@@ -25,7 +25,8 @@ async fn retry<T>(reader: &str, mut request: impl AsyncFnMut() -> Result<T, Erro
         match Box::pin(request()).await {
             Err(error) if error.is_retriable() => sleep(POLL_INTERVAL).await,
             result => {
-                return result.map_err(|error| TieredEventsAreReadable.violated(format!("{reader}: {error}")));
+                return result
+                    .map_err(|error| TieredEventsAreReadable.violated(format!("{reader}: {error}")));
             }
         }
     }
@@ -62,10 +63,10 @@ impl TieredStream<'_> {
         };
         history.check(&self.writer.sent()).into_iter().next().map_or(Ok(()), Err)?;
 
-        let time = events[rand::random_range(0..events.len())].hlc.time();
+        let time = events[rand::random_range(0..events.len())].timestamp;
         let from_time = Reading { start_time: Some(time), ..Reading::new(name(&format!("{time:?}"))) };
         let reading = self.read_without_gaps(region, from_time).await?;
-        let later = events.iter().filter(|event| event.hlc.time() >= time);
+        let later = events.iter().filter(|event| event.timestamp >= time);
         let (expected, received) = (BTreeSet::from_iter(later.map(|event| event.number)), reading.numbers());
         require(received == expected, || {
             format!("{} received {received:?} instead of {expected:?}", reading.name)

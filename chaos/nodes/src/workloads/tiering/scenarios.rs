@@ -42,7 +42,8 @@ impl TieredStream<'_> {
     }
 
     async fn hang_buckets(&mut self) -> Result<(), Violation> {
-        let fault = self.context.cluster.buckets.inject(BucketFault::Hang, "", None, 0);
+        let fault =
+            self.context.cluster.buckets.inject(BucketFault::Hang, "", None, rand::random_range(0..4));
         for _ in 0..3 {
             let end = timeout(BUCKET_REQUEST_TIMEOUT, self.writer.mark_end()).await;
             self.end = end.map_err(|_| {

@@ -206,6 +206,8 @@ impl Selector {
                         lane.survivors.remove(entry.offset.0);
                     }
                     EntryKind::Tombstone => {
+                        // The scan of all scopes adds it again if it is needed. Its source may have purged it by then.
+                        lane.survivors.remove(entry.offset.0);
                         self.tombstone_filter.insert(entry.hash_low & TOMBSTONE_FILTER_MASK);
                     }
                 }

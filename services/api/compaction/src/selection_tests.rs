@@ -221,3 +221,17 @@ fn tombstone_that_is_newer_than_the_purge_survives() {
     selector.finish_scan();
     assert_eq!(Vec::from_iter(selector.into_selection().lanes.remove(0).survivors), [1]);
 }
+
+#[test]
+fn tombstone_that_the_source_purges_between_two_scans_does_not_survive() {
+    let other = LaneHorizon { is_local: false, ..lane_horizon(1, 1, 1) };
+    let mut selector = Selector::new(vec![lane_horizon(0, 1, 1), other], false, 1 << 20);
+    let (offset, rank, key) = (Offset(0), Rank::default(), Some("key".as_bytes()));
+    selector.add_event(0, ScannedEvent { offset, rank, key, is_tombstone: true, is_uncertain: false });
+    while let Some(lanes) = selector.next_scan() {
+        lanes.iter().for_each(|(index, _)| selector.cover(*index, Offset(0)..Offset(1)));
+        selector.finish_scan();
+    }
+    let lane = selector.into_selection().lanes.remove(0);
+    assert!(lane.survivors.is_empty() && lane.untouched.is_empty(), "{lane:?}");
+}

@@ -151,6 +151,7 @@ class Stream(Message):
     effective_cleanup_policy: int
     has_contract: bool
     compaction: LogCompactionStatus
+    tiering: TieringStatus
     shards: ShardRange
     regions: RepeatedCompositeFieldContainer[StreamRegion]
     home: HomeStatus
@@ -158,7 +159,7 @@ class Stream(Message):
     past_partition_counts: RepeatedScalarFieldContainer[int]
     restored_from: StreamSource
     restoring: bool
-    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., compaction: LogCompactionStatus | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ..., home: HomeStatus | None = ..., era: int | None = ..., past_partition_counts: Iterable[int] | None = ..., restored_from: StreamSource | None = ..., restoring: bool | None = ...) -> None: ...
+    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., compaction: LogCompactionStatus | None = ..., tiering: TieringStatus | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ..., home: HomeStatus | None = ..., era: int | None = ..., past_partition_counts: Iterable[int] | None = ..., restored_from: StreamSource | None = ..., restoring: bool | None = ...) -> None: ...
 
 class StreamSource(Message):
     cluster_uuid: str
@@ -236,11 +237,13 @@ class StreamSettings(Message):
     delete_retention_ms: int
     min_compaction_lag_ms: int
     max_compaction_lag_ms: int
+    local_retention_ms: int
+    local_retention_bytes: int
     regions: StreamRegions
     priority: int
     dead_letters_of: str
     home: HomeSettings
-    def __init__(self, *, partitions: int | None = ..., retention_ms: int | None = ..., retention_bytes: int | None = ..., labels: Mapping[str, str] | None = ..., region_retention: Mapping[str, RegionRetention] | None = ..., min_regions: int | None = ..., deletion_protection: bool | None = ..., max_message_bytes: int | None = ..., cleanup_policy: int | None = ..., log_compaction: bool | None = ..., delete_retention_ms: int | None = ..., min_compaction_lag_ms: int | None = ..., max_compaction_lag_ms: int | None = ..., regions: StreamRegions | None = ..., priority: int | None = ..., dead_letters_of: str | None = ..., home: HomeSettings | None = ...) -> None: ...
+    def __init__(self, *, partitions: int | None = ..., retention_ms: int | None = ..., retention_bytes: int | None = ..., labels: Mapping[str, str] | None = ..., region_retention: Mapping[str, RegionRetention] | None = ..., min_regions: int | None = ..., deletion_protection: bool | None = ..., max_message_bytes: int | None = ..., cleanup_policy: int | None = ..., log_compaction: bool | None = ..., delete_retention_ms: int | None = ..., min_compaction_lag_ms: int | None = ..., max_compaction_lag_ms: int | None = ..., local_retention_ms: int | None = ..., local_retention_bytes: int | None = ..., regions: StreamRegions | None = ..., priority: int | None = ..., dead_letters_of: str | None = ..., home: HomeSettings | None = ...) -> None: ...
 
 class LogCompactionStatus(Message):
     STATE_UNSPECIFIED: int
@@ -253,6 +256,34 @@ class LogCompactionStatus(Message):
     horizon_time_ms: int
     warnings: RepeatedScalarFieldContainer[str]
     def __init__(self, *, state: int | None = ..., generation: int | None = ..., horizon_time_ms: int | None = ..., warnings: Iterable[str] | None = ...) -> None: ...
+
+class TieringStatus(Message):
+    enabled: bool
+    regions: RepeatedCompositeFieldContainer[RegionTier]
+    warnings: RepeatedScalarFieldContainer[str]
+    def __init__(self, *, enabled: bool | None = ..., regions: Iterable[RegionTier] | None = ..., warnings: Iterable[str] | None = ...) -> None: ...
+
+class RegionTier(Message):
+    region: str
+    has_bucket: bool
+    bytes: int
+    events: int
+    object_bytes: int
+    oldest_ms: int
+    newest_ms: int
+    is_erasing: bool
+    fill: StreamFill
+    def __init__(self, *, region: str | None = ..., has_bucket: bool | None = ..., bytes: int | None = ..., events: int | None = ..., object_bytes: int | None = ..., oldest_ms: int | None = ..., newest_ms: int | None = ..., is_erasing: bool | None = ..., fill: StreamFill | None = ...) -> None: ...
+
+class StreamFill(Message):
+    id: int
+    requested_at_ms: int
+    finished_at_ms: int
+    filled_events: int
+    missing_offsets: int
+    error: str
+    accept_loss: bool
+    def __init__(self, *, id: int | None = ..., requested_at_ms: int | None = ..., finished_at_ms: int | None = ..., filled_events: int | None = ..., missing_offsets: int | None = ..., error: str | None = ..., accept_loss: bool | None = ...) -> None: ...
 
 class RegionRetention(Message):
     retention_ms: int

@@ -86,7 +86,10 @@ pub(crate) async fn maintain_region(context: &TierContext) {
         let old_key_count: usize = tiers
             .tenants_with_keys(region)
             .flat_map(|tenant| tiers.tenant_keys(region, tenant))
-            .filter(|key| key.rotation_requested_at_ms.is_some())
+            .filter(|key| {
+                key.rotation_requested_at_ms.is_some()
+                    || !context.access().master_keys().is_current(&key.wrapped)
+            })
             .count();
         gateway.metrics().tier_old_keys.set(old_key_count as i64);
         let is_owner = owner_of(REGION_WORK, &eligible_owners(context)) == Some(gateway.local_node().node);

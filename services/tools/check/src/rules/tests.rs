@@ -603,6 +603,8 @@ fn reports_missing_buckets_and_tiering_faults() {
     facts.buckets.regions[0].tiered_streams = 2;
     facts.nodes[0].report.as_mut().unwrap().response.metrics = [
         "meridian_tier_store_usable 0",
+        "meridian_tier_failing_streams{stream=\"a\",reason=\"upload\"} 1",
+        "meridian_tier_failing_streams{stream=\"a\",reason=\"repair\"} 1",
         "meridian_tier_damaged_objects{stream=\"a\"} 3",
         "meridian_tier_upload_lag_seconds{stream=\"a\"} 3",
     ]
@@ -615,7 +617,8 @@ fn reports_missing_buckets_and_tiering_faults() {
         [
             (Warning, "no bucket is in use, so the disks hold all events of 2 tiered streams"),
             (Problem, "the bucket is unusable"),
-            (Problem, "objects are lost or damaged for 1 stream")
+            (Problem, "objects are lost or damaged for 1 stream"),
+            (Warning, "tiering fails for 1 stream")
         ]
     );
 }

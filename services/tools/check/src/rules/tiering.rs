@@ -1,6 +1,8 @@
 //! Checks tiered storage, from the catalog's summary and the gauges that the alerts use. A cluster that does not use
 //! it gets no findings. No finding names a stream, because support bundles include them.
 
+use std::collections::BTreeSet;
+
 use meridian_sdk::v1::RegionBucket;
 use meridian_terminal::human;
 use meridian_types::{counted, listed};
@@ -96,11 +98,12 @@ fn check_node(report: &NodeReport, region_has_bucket: bool) -> Vec<Finding> {
             message,
             "Copy [tiering] and the key file from another node of the region",
         ));
-    } else if gauge_values(metrics, "meridian_tier_store_usable").any(|value| value == 0) {
+    } else if gauge_values(metrics, "meridian_tier_store_usable").any(|(_, value)| value == 0) {
         findings.push(fault(Problem, "the bucket is unusable", "The node's log gives the cause"));
     }
     for (gauge, limit, verdict, meaning) in STREAM_GAUGES {
-        let streams = gauge_values(metrics, gauge).filter(|value| *value > limit).count() as u64;
+        let series = gauge_values(metrics, gauge).filter(|(_, value)| *value > limit);
+        let streams = series.map(|(stream, _)| stream).collect::<BTreeSet<_>>().len();
         if streams > 0 {
             let advice = format!("The metric {gauge} names the streams, and the node's log gives the cause");
             findings.push(fault(verdict, format!("{meaning} for {}", counted(streams, "stream")), &advice));
@@ -109,10 +112,11 @@ fn check_node(report: &NodeReport, region_has_bucket: bool) -> Vec<Finding> {
     findings
 }
 
-/// Returns the value of each series of an integer gauge in OpenMetrics text.
-fn gauge_values(metrics: &str, name: &str) -> impl Iterator<Item = u64> {
-    let series = metrics.lines().filter_map(move |line| line.strip_prefix(name));
-    series
-        .filter(|rest| rest.starts_with([' ', '{']))
-        .filter_map(|rest| rest.rsplit_once(' ')?.1.parse().ok())
+/// Returns the first label and the value of each series of an integer gauge in OpenMetrics text.
+fn gauge_values<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+    metrics.lines().filter_map(move |line| {
+        let (labels, value) =
+            line.strip_prefix(name).filter(|rest| rest.starts_with([' ', '{']))?.rsplit_once(' ')?;
+        Some((labels.split(',').next()?, value.parse().ok()?))
+    })
 }

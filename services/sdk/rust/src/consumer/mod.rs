@@ -607,7 +607,11 @@ impl Consumer {
         {
             let cursor = self.position.cursor().cloned();
             self.tier_failure.take_if(|(_, failed_at)| *failed_at != cursor);
-            self.failing_since = Some(self.tier_failure.get_or_insert((Instant::now(), cursor)).0);
+            let first_failed_at = self.tier_failure.get_or_insert((Instant::now(), cursor)).0;
+            // Setting this earlier would cut the last attempt short, and replace the bucket's error with a timeout.
+            if first_failed_at.elapsed() >= self.options.timeout {
+                self.failing_since = Some(first_failed_at);
+            }
         }
     }
 

@@ -7,7 +7,7 @@ use futures::future::join;
 use tokio::time::{sleep, timeout};
 
 use super::{CHECK_INTERVAL, CHECK_TIMEOUT, TieredStream, eventually};
-use crate::node::{BUCKET_REQUEST_TIMEOUT, MASTER_KEYS};
+use crate::node::{BUCKET_REQUEST_TIMEOUT, MASTER_KEYS, Node};
 use crate::plan::tiering::{BucketFault, Scenario};
 use crate::violation::Invariant::*;
 use crate::violation::Violation;
@@ -134,6 +134,9 @@ impl TieredStream<'_> {
     async fn move_to_second_region(&mut self) -> Result<(), Violation> {
         let (context, stream) = (self.context, &self.writer.stream);
         let (first, second) = (context.regions()[0], context.regions()[1]);
+        // A mirror could otherwise fetch the evicted frames from memory.
+        context.cluster.nodes_in(first).for_each(Node::kill);
+        sleep(OUTAGE_TIME).await;
         if rand::random_bool(0.7) {
             // A stream that is no longer tiered is filled only on request.
             let is_tiered = rand::random_bool(0.5);

@@ -192,7 +192,7 @@ fn uncovered_offsets_and_their_markers_stay() {
 #[test]
 fn full_table_needs_few_scans() {
     let (key_count, mut scan_count) = (10_000_u64, 0);
-    let table_bytes = crate::lane_scan::MAX_KEY_TABLE_BYTES / 2000;
+    let table_bytes = (160 << 20) / 2000;
     let mut selector = Selector::new(vec![lane_horizon(0, 2 * key_count, 0)], false, table_bytes);
     while selector.next_scan().is_some() {
         for offset in (0..2 * key_count).map(Offset) {

@@ -110,7 +110,14 @@ impl CompactionMonitor {
             return BTreeMap::new();
         }
         let (reader, now) = (self.gateway.shard_host().reader(), self.gateway.clock().now());
-        let files = run_blocking(move || Ok(reader.files_with_dead_data())).await.unwrap_or_default();
+        let list_files = move || {
+            // The index keeps the row of a file that a restart has deleted.
+            let existing = BTreeMap::from_iter(reader.volume().file_numbers_and_lengths());
+            let mut files = reader.files_with_dead_data();
+            files.retain(|(file, _)| existing.contains_key(file));
+            Ok(files)
+        };
+        let files = run_blocking(list_files).await.unwrap_or_default();
         let volume_delay = delays.of_volume(files, now).saturating_sub(erase_within);
         let region = self.gateway.shard_host().local_origin().region;
         let late =

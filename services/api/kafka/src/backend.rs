@@ -479,6 +479,8 @@ pub struct ReadRequest {
 /// The result of reading a lane.
 #[derive(Debug)]
 pub struct ReadResult {
+    /// Whether batches are missing because they are still being loaded from a bucket.
+    pub is_loading: bool,
     /// Consecutive stored batches. The first may start before the requested offset.
     pub batches: Vec<Bytes>,
     /// The first retained offset. If the requested offset is lower, the events between the two are not available

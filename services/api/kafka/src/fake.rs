@@ -444,6 +444,7 @@ impl Caller for FakeCaller {
                 aborted_batch_offsets: Vec::new(),
                 stalled_transactions: log.stalled_transactions.clone(),
                 memory_guard: Box::new(()),
+                is_loading: false,
             })
         };
         request.into_iter().map(read_lane).collect()

@@ -93,6 +93,8 @@ impl LaneFetch {
 pub struct FetchedLane {
     /// Stored batches. The first one may start before the requested offset.
     pub batches: Vec<Bytes>,
+    /// Whether batches are missing because they are still being loaded from a bucket.
+    pub is_loading: bool,
     /// If only a hole separates the result from `stop_before_offset`, the end of that hole. Otherwise 0.
     pub(crate) hole_end: Offset,
     /// The first retained offset. If it is past the requested offset, no reachable region has the events in between.
@@ -289,6 +291,7 @@ impl ProtocolSession {
             aborted_batch_offsets: Vec::new(),
             stalled_transactions: notices_for(&[]),
             memory_permit: Box::new(()),
+            is_loading: false,
         };
         // With a bucket, the bounds can miss a recent upload, so only a read proves a gap.
         let reads = self.0.read_call.gateway().reads();
@@ -334,11 +337,13 @@ impl ProtocolSession {
             memory_budget,
             holds_memory_permit,
         };
-        let read_result =
-            unless_waiting_for_bucket(pin!(reader.read(&mut gap))).await.unwrap_or_else(|wait| {
+        let read_result = match unless_waiting_for_bucket(pin!(reader.read(&mut gap))).await {
+            Ok(read_result) => read_result,
+            Err(wait) => {
                 bucket_waits.lock().push((lane, wait));
-                Ok(None)
-            });
+                return Ok(FetchedLane { is_loading: true, ..make_empty_result(start_offset) });
+            }
+        };
         let read_result = read_result.map_err(|error| match error {
             PeerError::Unreachable(message) => ApiError::new(Reason::ShardUnreachable, message),
             PeerError::Rejected(error) => error,
@@ -393,6 +398,7 @@ impl ProtocolSession {
             aborted_batch_offsets,
             stalled_transactions,
             memory_permit: Box::new(permit),
+            is_loading: false,
         })
     }
 

@@ -137,6 +137,7 @@ impl ViewRead {
             aborted_batch_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
             memory_permit: Box::new(()),
+            is_loading: reads.values().any(|read| read.is_loading),
         };
         if self.order.follows_hole(partition, from) {
             // The offset is valid even if no event follows it yet. A lower end would make the client reset its offset.

@@ -383,6 +383,7 @@ impl Caller for AuthenticatedNodeBackend {
                                   aborted_batch_offsets,
                                   stalled_transactions,
                                   memory_permit,
+                                  is_loading,
                                   ..
                               }| {
             ReadResult {
@@ -393,6 +394,7 @@ impl Caller for AuthenticatedNodeBackend {
                 aborted_batch_offsets,
                 stalled_transactions,
                 memory_guard: memory_permit,
+                is_loading,
             }
         };
         self.session.read(&lane_fetches).await.into_iter().map(|read| read.map(to_read_result)).collect()

@@ -110,7 +110,8 @@ async fn evicted_events_are_readable_and_a_lost_object_is_an_error() {
     let mut kafka = KafkaClient::connect(&node).await;
     transact(&mut kafka, "50", false).await;
     transact(&mut kafka, "60", true).await;
-    wait_until_evicted(&node, STREAM, 7).await;
+    // The last marker, at offset 7, is never evicted.
+    wait_until_evicted(&node, STREAM, 6).await;
     assert_reads(&node, STREAM, &[10, 20, 30, 40, 60]).await;
     for (time, offset) in [(EARLIEST, 0), (1, 0), (21, 2), (40, 3)] {
         assert_eq!(kafka.offset_at(STREAM, time).await, offset, "time {time}");

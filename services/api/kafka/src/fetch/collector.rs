@@ -151,6 +151,7 @@ impl PartitionReadState {
             aborted_batch_offsets,
             stalled_transactions,
             memory_guard,
+            is_loading: _,
         } = result;
         if self.next_offset < start_offset {
             return Err(ResponseError::OffsetOutOfRange);
@@ -468,6 +469,7 @@ mod tests {
             aborted_batch_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
             memory_guard: Box::new(()),
+            is_loading: false,
         })
     }
 

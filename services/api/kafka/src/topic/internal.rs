@@ -90,6 +90,7 @@ pub(crate) async fn read_including_internal_lane<C: Caller>(
             aborted_batch_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
             memory_guard: Box::new(()),
+            is_loading: false,
         };
         results.insert(index, Ok(empty_result));
     }

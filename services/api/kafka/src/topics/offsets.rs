@@ -186,7 +186,7 @@ async fn find_offset<C: Caller>(
             return Ok((extent.start_offset.0.cast_signed(), -1));
         }
         MAX_TIMESTAMP_SENTINEL => time_lookup::max_timestamp_event(caller, extent).await?,
-        // There is no tiered storage.
+        // The boundary between local and tiered events is not reported.
         LATEST_TIERED_TIMESTAMP => None,
         0.. => time_lookup::first_event_since(caller, extent, requested_timestamp).await?,
         _ => return Err(ResponseError::UnsupportedVersion),

@@ -14,6 +14,7 @@ use meridian_types::{Lane, Offset, Timestamp};
 use super::time_search::{TimestampSearch, TimestampedOffset, batch_end_offset};
 use crate::{Caller, LaneOffsets, ReadRequest, ReadResult, error_codes};
 
+const LOADING_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Bytes per read in the search for the highest timestamp.
 const MAX_BYTES_PER_SCAN_READ: usize = 256 << 10;
 /// Approximate number of events at the end of a lane that are scanned to get a first estimate of the lane's highest
@@ -146,6 +147,9 @@ async fn read_batches<C: Caller>(
             .map_err(|error| error_codes::to_kafka_error(&error))?;
         if from_offset < read_result.start_offset {
             from_offset = read_result.start_offset;
+        } else if read_result.batches.is_empty() && read_result.is_loading {
+            // The read fails by itself if the bucket does not respond.
+            tokio::time::sleep(LOADING_POLL_INTERVAL).await;
         } else if read_result.batches.is_empty() && from_offset < read_result.end_offset {
             // The client is over its quota, or the replica is behind. Clients retry on this error.
             return Err(ResponseError::NotLeaderOrFollower);

@@ -94,9 +94,16 @@ impl Fault {
     }
 }
 
+fn root_cause(mut error: &dyn Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
 pub(crate) fn is_range_beyond_object(error: &object_store::Error) -> bool {
-    let message = error.to_string();
-    message.contains("non-2xx status code: 416") || message.contains("but object was only")
+    error.to_string().contains("non-2xx status code: 416")
+        || root_cause(error).contains("but object was only")
 }
 
 impl From<object_store::Error> for Fault {
@@ -106,11 +113,7 @@ impl From<object_store::Error> for Fault {
         if let Some((_, response)) = error.to_string().split_once("non-2xx status code: ") {
             return Self::from_response(response, matches!(error, NotFound { .. }));
         }
-        let mut cause: &dyn Error = &error;
-        while let Some(source) = cause.source() {
-            cause = source;
-        }
-        let cause = cause.to_string();
+        let cause = root_cause(&error);
         // A URL's query starts with `?`, and a response body with `<` or `{`.
         let detail = cause.split(['?', '<', '{']).next().unwrap_or_default();
         let kind = match error {

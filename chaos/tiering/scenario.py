@@ -1,5 +1,6 @@
 """The base class of the tests, which share one SeaweedFS server."""
 
+import contextlib
 import shutil
 import tempfile
 import unittest
@@ -7,6 +8,7 @@ from pathlib import Path
 
 from .cluster import Cluster
 from .store import SECRET, Store
+from .support import request
 
 SMALL_SEGMENTS = 'segment_bytes = "1MiB"\nrequest_timeout = "3s"'
 
@@ -18,7 +20,7 @@ class Scenario(unittest.TestCase):
     @classmethod
     def setUpClass(cls) -> None:
         cls.folder = Path(tempfile.mkdtemp(prefix="meridian-tiering-"))
-        print(f"The nodes' logs are in {cls.folder}", flush=True)
+        print(f"The nodes' logs and last metrics are in {cls.folder}", flush=True)
         cls.store = Store(cls.folder / "store")
         cls.addClassCleanup(shutil.rmtree, cls.folder / "store")
         cls.addClassCleanup(cls.store.stop)
@@ -32,6 +34,9 @@ class Scenario(unittest.TestCase):
         return cluster
 
     def finish_cluster(self, cluster: Cluster) -> None:
+        for node in cluster.nodes:
+            with contextlib.suppress(OSError):
+                (node.folder / "metrics").write_bytes(request(node.ports["admin"], "/metrics"))
         cluster.stop()
         for log in cluster.folder.glob("*/log"):
             shutil.rmtree(log.with_name("data"), ignore_errors=True)

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-from .support import PORTS, request, wait_until
+from .support import MIB, PORTS, request, wait_until
 
 BUCKET = "events"
 SECRET = "never-in-a-message"
@@ -29,16 +29,18 @@ class Store:
         ports = {name: next(PORTS) for name in ("master", "volume", "filer", "s3")}
         self.port, self.filer_port = ports["s3"], ports["filer"]
         options = """-ip=127.0.0.1 -ip.bind=127.0.0.1 -master.telemetry=false -dir=. -filer -s3 -s3.port.iceberg=0
-            -s3.config=identities.json -s3.localSocket=s3.sock -filer.localSocket=filer.sock
+            -s3.config=identities.json
             -volume.max=40 -volume.minFreeSpace=10MiB -master.volumeSizeLimitMB=1024""".split()
         for name, port in ports.items():
             options += [f"-{name}.port={port}", f"-{name}.port.grpc={next(PORTS)}"]
+        # SeaweedFS names sockets in /tmp after its ports, so concurrent runs would connect to each other.
+        script = 'exec 3<"$0" && mount --bind . /tmp && cd /tmp && exec /proc/self/fd/3 server "$@"'
+        command = ["unshare", "--mount", "sh", "-c", script, os.environ["WEED"], *options]
         with (folder / "log").open("w") as log:
-            self.process = subprocess.Popen(
-                [os.environ["WEED"], "server", *options], cwd=folder, stdout=log, stderr=log
-            )
+            self.process = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log)
         wait_until("SeaweedFS listens", lambda: request(self.port, "/status") is not None)
         wait_until("the bucket exists", lambda: self.request("", "POST"))
+        wait_until("the bucket has volumes", lambda: self.request("probe", "PUT", bytes(MIB)))
 
     def stop(self) -> None:
         self.process.kill()

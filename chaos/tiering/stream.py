@@ -15,6 +15,7 @@ NAME = "orders"
 PARTITIONS = 2
 EVENT_BYTES = 32 << 10
 FIRST_TIMESTAMP_MS = 1_700_000_000_000
+TIMED_OUT_STATUS = 124
 FILLER = base64.b64encode(random.Random(1).randbytes(MIB))
 
 
@@ -51,8 +52,11 @@ class Stream:
     def published_bytes(self) -> int:
         return self.count * EVENT_BYTES
 
-    def publish(self, size: int) -> None:
-        producer = Producer({**kafka_settings(self.node), "enable.idempotence": True})
+    def kafka_producer(self) -> Producer:
+        return Producer({**kafka_settings(self.node), "enable.idempotence": True})
+
+    def publish(self, size: int, producer: Producer | None = None) -> None:
+        producer = self.kafka_producer() if producer is None else producer
         results: list[KafkaError | None] = []
         numbers = range(self.count, self.count + size // EVENT_BYTES)
         for number in numbers:
@@ -79,11 +83,12 @@ class Stream:
         checker = OrderChecker()
         options = ["--until-latest", "--raw", f"--timeout={timeout}s", f"--endpoint={node.endpoint}"]
         with tempfile.TemporaryFile("w+") as errors:
-            command = meridian_command("consume", NAME, *options)
+            command = ["timeout", str(5 * timeout), *meridian_command("consume", NAME, *options)]
             with subprocess.Popen(command, bufsize=MIB, stdout=subprocess.PIPE, stderr=errors) as process:
                 for line in process.stdout or ():
                     checker.add(line[:-1])
             errors.seek(0)
+            assert process.returncode != TIMED_OUT_STATUS, f"consume did not end: {errors.read()}"
             if process.returncode != 0:
                 return f"exit status {process.returncode}: {errors.read()}"
             assert checker.count == self.count, f"read {checker.count} of {self.count} events: {errors.read()}"

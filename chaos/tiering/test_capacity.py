@@ -9,20 +9,21 @@ from .stream import FIRST_TIMESTAMP_MS, NAME, PARTITIONS, Stream
 from .support import MIB, wait_until
 
 # The node reserves 256 MiB of this.
-DISK_BYTES = 448 * MIB
+DISK_BYTES = 416 * MIB
 
 
 class Capacity(Scenario):
     def test_keeps_ten_times_the_disk(self):
-        cluster = self.new_cluster("us", tiering='segment_bytes = "8MiB"')
+        cluster = self.new_cluster("us", tiering="")
         [node] = cluster.nodes
         subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES},mode=700", "disk", node.data], check=True)
         cluster.start()
         self.assertEqual(node.metric("disk_size_bytes"), DISK_BYTES)
         stream = Stream(node)
+        producer = stream.kafka_producer()
         while stream.published_bytes < 10 * DISK_BYTES:
-            stream.publish(32 * MIB)
-            stream.wait_until_evicted(node, backlog=48 * MIB)
+            stream.publish(16 * MIB, producer)
+            stream.wait_until_evicted(node, backlog=80 * MIB)
         stream.wait_until_evicted(node)
         self.assertGreaterEqual(sum(self.store.object_sizes(cluster.prefix).values()), 10 * DISK_BYTES)
         node.restart()

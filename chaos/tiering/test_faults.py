@@ -41,11 +41,13 @@ class Faults(Scenario):
         if reason:
             self.assertGreater(node.metric("tier_request_errors_total", reason), 0)
 
-    def assert_recovers(self, node, stream):
+    def assert_recovers(self, node, stream, evicted_mib):
+        """Counts evictions since the node started, because the volume's gauges are inexact after a crash."""
         wait_until(
             "the alerts end", lambda: node.metric("tier_store_usable") and not node.metric("tier_failing_streams")
         )
-        stream.wait_until_evicted(node)
+        wait_until("all events are uploaded", lambda: node.metric("tier_stored_bytes") >= stream.published_bytes)
+        wait_until("all events are evicted", lambda: node.metric("tier_evicted_bytes_total") >= evicted_mib * MIB)
         stream.assert_readable(node)
 
     def test_hung_bucket(self):
@@ -54,7 +56,7 @@ class Faults(Scenario):
             stream.publish(4 * MIB)
             wait_until("an upload times out", lambda: node.metric("tier_request_errors_total", "timed_out"))
             self.assert_outage(node, stream, "tiering.request_timeout", "timed_out")
-        self.assert_recovers(node, stream)
+        self.assert_recovers(node, stream, evicted_mib=8)
 
     def test_throttled_bucket(self):
         proxy = self.start_proxy()
@@ -62,7 +64,7 @@ class Faults(Scenario):
         proxy.is_throttling = True
         self.assert_outage(node, stream, "SlowDown", "throttled")
         proxy.is_throttling = False
-        self.assert_recovers(node, stream)
+        self.assert_recovers(node, stream, evicted_mib=4)
 
     def test_expired_credentials(self):
         proxy = self.start_proxy()
@@ -72,7 +74,7 @@ class Faults(Scenario):
         cluster.set_key_id("unknown")
         stream.assert_unreadable(node, "InvalidAccessKeyId")
         cluster.set_key_id("second")
-        self.assert_recovers(node, stream)
+        self.assert_recovers(node, stream, evicted_mib=4)
 
     def test_damaged_object_without_another_copy(self):
         cluster, node, stream = self.start_with_tiered_events()
@@ -87,7 +89,7 @@ class Faults(Scenario):
             wait_until("the damage is reported", lambda: node.metric("tier_damaged_objects"))
         self.store.request(name, "PUT", intact)
         stream.publish(MIB)
-        self.assert_recovers(node, stream)
+        self.assert_recovers(node, stream, evicted_mib=1)
         wait_until("the damage is no longer reported", lambda: not node.metric("tier_damaged_objects"))
 
     def test_damaged_objects_are_repaired_from_another_region(self):
@@ -119,7 +121,7 @@ class Faults(Scenario):
         other_stream.assert_readable(other_node)
         self.assertEqual(self.store.object_sizes(cluster.prefix), objects)
         node.restart()
-        self.assert_recovers(node, stream)
+        self.assert_recovers(node, stream, evicted_mib=0)
 
     def test_wrong_prefix(self):
         cluster, node, stream = self.start_with_tiered_events()
@@ -129,7 +131,7 @@ class Faults(Scenario):
         self.assertEqual([name for name in self.store.object_sizes(cluster.prefix) if "/su/" in name], [])
         node.config.write_text(config)
         node.restart()
-        self.assert_recovers(node, stream)
+        self.assert_recovers(node, stream, evicted_mib=4)
 
     def test_missing_master_key(self):
         _, node, stream = self.start_with_tiered_events()
@@ -141,19 +143,19 @@ class Faults(Scenario):
         node.key_file.write_text(new_key)
         self.assert_outage(node, stream, "lacks master key")
         # Rotate the key properly.
-        for keys in (new_key + old_key, new_key):
+        for keys, evicted_mib in [(new_key + old_key, 4), (new_key, 0)]:
             node.key_file.write_text(keys)
             node.restart()
-            self.assert_recovers(node, stream)
+            self.assert_recovers(node, stream, evicted_mib)
             wait_until("the old key is unused", lambda: not node.metric("tier_old_keys"))
 
     def test_policy_changed_back_and_forth(self):
         cluster, node, stream = self.start_with_tiered_events()
-        for retention in ("off", "1s", "off", "1s"):
-            node.run(f"stream update {NAME} --local-retention={retention}")
+        for option in 2 * ["--no-tiering", "--local-retention=1s"]:
+            node.run(f"stream update {NAME} {option}")
             stream.publish(4 * MIB)
             stream.assert_readable(node)
-        self.assert_recovers(node, stream)
+        self.assert_recovers(node, stream, evicted_mib=24)
         node.run(f"stream delete {NAME} --yes")
         wait_until("only the marker is left", lambda: len(self.store.object_sizes(cluster.prefix)) == 1)
 

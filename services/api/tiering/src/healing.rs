@@ -2,7 +2,7 @@
 //!
 //! A *pass* looks for every missing range once. If all regions responded, it is repeated only when its inputs change.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use meridian_metadata::catalog::TierChange;
@@ -116,7 +116,7 @@ impl Healer {
         let mut pass = match unfinished {
             Some(pass) => pass,
             None => {
-                let (ranges, failure) = Box::pin(find_missing_ranges(&edit)).await?;
+                let (ranges, failure) = Box::pin(find_missing_ranges(&edit, is_fill)).await?;
                 Pass {
                     inputs,
                     is_fill,
@@ -277,6 +277,7 @@ fn is_reported_gap(edit: &TierEdit<'_>, lane: Lane, range: Range<Offset>) -> boo
 /// returns the error of a lane that could not be examined.
 async fn find_missing_ranges(
     edit: &TierEdit<'_>,
+    is_fill: bool,
 ) -> Result<(VecDeque<LaneRange>, Option<TierError>), TierError> {
     let (context, stream) = (edit.context, edit.row().stream);
     let (reads, is_tiered) =
@@ -286,7 +287,20 @@ async fn find_missing_ranges(
     let mut failure = gathered.unreachable_shards.first().map(|shard| reads.shard_unreachable_error(*shard));
     let (pieces, recorded, mut missing) =
         (edit.manifest().pieces_by_lane(), recorded_gaps(context, stream), VecDeque::new());
-    for extent in gathered.responses.concat() {
+    let extents = gathered.responses.concat();
+    let local_ends: BTreeMap<_, _> = extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
+    // Mirroring may yet skip these offsets, so a fill must not finish.
+    let unmirrored =
+        edit.catalog.tiers().of_stream(stream).flat_map(|row| &row.lanes).find(|(lane, tier)| {
+            is_fill
+                && !tier.is_empty()
+                && lane.origin.region != context.region()
+                && reads.has_live_origin(**lane)
+                && local_ends.get(*lane) < Some(&tier.end)
+        });
+    let lag = unmirrored
+        .map(|(lane, _)| TierError::SourceUnavailable(*lane, "this region's mirror is behind".into()));
+    for extent in extents {
         let lane = extent.lane;
         let (tier, covered) =
             (edit.row().lanes.get(&lane).cloned().unwrap_or_default(), ranges_of(pieces.get(&lane)));
@@ -319,5 +333,5 @@ async fn find_missing_ranges(
         }
     }
     missing.retain(|(lane, range)| range.end > edit.catalog.trimmed_before_offset(*lane).max(range.start));
-    Ok((missing, failure.map(TierError::from)))
+    Ok((missing, failure.map(TierError::from).or(lag)))
 }

@@ -36,7 +36,7 @@ const MUTANTS: &[Target] = &[
     (RowsNotConfirmed, Queue, &["survives", "Queue on Home", "3 x 1", "Isolate home"]),
     (PurgeTombstoneKeepValue, Compaction, &["1 x 3"]),
     (AbortedEventSupersedes, Compaction, &["1 x 3"]),
-    (EvictBeforeUpload, Events, &["1 x 3", "tiered"]),
+    (EvictBeforeUpload, Events, &["1 x 3", "HungBucket"]),
 ];
 
 pub fn find(name: &str) -> Result<Target, Error> {

@@ -79,7 +79,7 @@ async fn find_divergence(
     Ok(divergence)
 }
 
-fn reports_loss(batch: &LaneBatch) -> bool {
+pub(crate) fn reports_loss(batch: &LaneBatch) -> bool {
     let marker = BatchView::new(&batch.batch).ok().and_then(|view| TransactionMarker::from_batch(&view));
     marker == Some(TransactionMarker::LOST_EVENTS)
 }

@@ -9,6 +9,7 @@ use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::reads::ReadRouter;
+use meridian_region::tier_coverage::{intersect_ranges, ranges_tiered_elsewhere};
 use meridian_types::{Lane, Offset, StreamId};
 use meridian_wire::{ApiError, v1};
 use tokio::time::Instant;
@@ -17,7 +18,7 @@ use crate::batches::{decided_end, first_run};
 use crate::context::{BYTES_PER_READ, Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
-use crate::history::truncate_if_diverged;
+use crate::history::{reports_loss, truncate_if_diverged};
 use crate::plan::ranges::advance_end;
 use crate::plan::schedule::UploadLimits;
 use crate::sources::LaneSource;
@@ -165,7 +166,14 @@ async fn upload_range(
 ) -> Result<Option<ApiError>, TierError> {
     let source = LaneSource::in_region(edit.context, lane);
     while !range.is_empty() {
-        let read = source.read(range.start, BYTES_PER_READ).await.and_then(|batches| {
+        let read = source.read(range.start, BYTES_PER_READ).await.and_then(|mut batches| {
+            // Lost events that have survived in another region's bucket must stay a gap, so that they are filled.
+            for marker in batches.iter_mut().filter(|batch| reports_loss(batch)) {
+                let survivors = ranges_tiered_elsewhere(&edit.catalog, lane, edit.context.region());
+                if !intersect_ranges(Some(marker.previous_end()..marker.base_offset), &survivors).is_empty() {
+                    marker.hole_len = 0;
+                }
+            }
             let read_end = decided_end(&batches).unwrap_or(range.start).min(range.end);
             let run =
                 first_run(batches, range).map_err(|error| damaged_batch_error(lane, range.start, &error))?;

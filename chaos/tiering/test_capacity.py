@@ -46,7 +46,7 @@ class Capacity(Scenario):
         stream.publish(128 * MIB)
         stream.wait_until_evicted(*cluster.nodes)
         replacement = cluster.replace(lost)
-        wait_until("the lost node is removed", lambda: lost.peer not in first.run("node list --json"))
+        wait_until("the lost node is removed", lambda: lost.endpoint not in first.run("node list --json"))
         self.assertLess(replacement.metric("volume_written_bytes_total"), 2 * MIB)
         self.assertLess(replacement.metric("tier_transferred_bytes_total"), 2 * MIB)
         # Publishing now needs the new replicas.

@@ -3,34 +3,28 @@
 mod gap_policy;
 mod latest;
 mod resume;
+mod subscription;
 
-use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use meridian_batch::{BatchError, BatchLimits, BatchRecordIter, Header, decode_batch};
 use meridian_types::{Cursor, CursorError, Hlc, Lane, Offset, Partition, StreamId, StreamName, Timestamp};
 use meridian_wire::backoff::Backoff;
 use meridian_wire::fault::{self, CallFailure};
 use meridian_wire::v1::{subscribe_request::Request, subscribe_response::Response};
 use meridian_wire::{ApiError, Reason, v1};
-use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use tonic::codegen::http::HeaderValue;
 
 pub use self::gap_policy::{GapError, GapPolicy, NextError};
 pub use self::latest::Latest;
 use self::resume::{BatchAction, ReadPosition};
-use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, event_client};
+use self::subscription::Subscription;
+use crate::client::Client;
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
 use crate::{ConsumerOptions, SdkError, StartFrom};
-
-/// Maximum queued credit messages. Credit that does not fit is added to the next message.
-const MAX_QUEUED_CREDIT_MESSAGES: usize = 16;
 
 /// An error that stops a [`Consumer`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -195,20 +189,6 @@ pub struct Consumer {
     /// When tiered storage first failed at this cursor.
     tier_failure: Option<(Instant, Option<Cursor>)>,
     stall_reporter: StallReporter,
-}
-
-struct Subscription {
-    node: NodeIndex,
-    responses: Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>,
-    requests: mpsc::Sender<v1::SubscribeRequest>,
-    liveness: LivenessMonitor,
-    opened_at: Instant,
-    /// The `Authorization` header that the subscription was opened with.
-    authorization: Option<HeaderValue>,
-    /// Whether any response has arrived.
-    has_responded: bool,
-    /// Bytes consumed and not yet refunded as credit.
-    unreturned_credit_bytes: u64,
 }
 
 struct PartlyReadBatch {
@@ -721,76 +701,6 @@ const DAMAGED_READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Reports that are closer than this concern the same damage. A node waits 10 seconds for a repair before each report.
 const MAX_DAMAGE_REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
-
-impl Subscription {
-    fn open(
-        client: &Client,
-        (stream, deleted_stream): (&v1::StreamRef, Option<StreamId>),
-        position: &ReadPosition,
-        (not_before, latest_by_key): (Option<Timestamp>, bool),
-        credit_bytes: u64,
-    ) -> Self {
-        let node = client.current_node();
-        let channel = client.dedicated_channel_with_window(node, credit_bytes);
-        let (liveness, authorization) = (LivenessMonitor::new(channel.clone()), channel.authorization());
-        let (requests, outgoing) = mpsc::channel(MAX_QUEUED_CREDIT_MESSAGES);
-        let subscribe_start = v1::SubscribeStart {
-            stream: Some(stream.clone()),
-            from: Some(start_position(position, not_before)),
-            credit_bytes,
-            not_before_ms: not_before.map(|time| time.0),
-            stream_id: position.cursor().map(|cursor| cursor.stream).or(deleted_stream).map_or(0, |id| id.0),
-            accepts_translated_cursor: true,
-            deleted: deleted_stream.is_some(),
-            latest_by_key,
-            // Accept the maximum message size, so that batches of any size arrive exactly as stored.
-            max_message_bytes: MAX_MESSAGE_BYTES as u64,
-            only_partitions: position.partitions().map(|partition| partition.0).collect(),
-            assigned_stream_partitions: position.partition_count_at_assignment,
-            ..v1::SubscribeStart::default()
-        };
-        let start_request = v1::SubscribeRequest { request: Some(Request::Start(subscribe_start)) };
-        let outgoing = futures::stream::once(async { start_request }).chain(ReceiverStream::new(outgoing));
-        let responses = futures::stream::once(async move {
-            event_client(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)
-        })
-        .try_flatten();
-        Self {
-            node,
-            responses: Box::pin(responses),
-            requests,
-            liveness,
-            opened_at: Instant::now(),
-            authorization,
-            has_responded: false,
-            unreturned_credit_bytes: 0,
-        }
-    }
-
-    /// Returns the next response, or an error if the node is unresponsive. Cancel-safe.
-    async fn next(&mut self) -> Option<Result<v1::SubscribeResponse, Status>> {
-        tokio::select! {
-            biased;
-            response = self.responses.next() => {
-                self.liveness.record_activity();
-                response
-            }
-            status = self.liveness.wait_until_unresponsive() => Some(Err(status)),
-        }
-    }
-}
-
-fn start_position(position: &ReadPosition, not_before: Option<Timestamp>) -> v1::subscribe_start::From {
-    use v1::subscribe_start::From;
-    match (position.subscription_start(), not_before) {
-        // Start at the filter's time, so that the server skips older events instead of sending them.
-        (StartFrom::Start, Some(time)) => From::TimeMs(time.0),
-        (StartFrom::Start, None) => From::Earliest(v1::Earliest {}),
-        (StartFrom::End, _) => From::Latest(v1::Latest {}),
-        (StartFrom::Time(time), _) => From::TimeMs(time.0),
-        (StartFrom::Cursor(cursor), _) => From::Cursor(cursor.to_bytes().into()),
-    }
-}
 
 fn parse_cursor(bytes: &[u8]) -> Result<Cursor, ConsumeError> {
     Cursor::from_bytes(bytes).map_err(|error: CursorError| ConsumeError::Protocol(error.to_string()))

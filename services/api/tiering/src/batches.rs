@@ -35,7 +35,8 @@ pub(crate) fn clip_batch(batch: LaneBatch, range: &Range<Offset>) -> Result<Opti
     }
 }
 
-/// Returns the first batches in `range` that have no gap between them, and stops before an open transaction.
+/// Returns the first batches in `range` that have no gap between them, and stops before an open transaction. An
+/// unknown outcome starts a new run, because another region may know it.
 pub(crate) fn first_run(
     batches: Vec<LaneBatch>,
     range: &Range<Offset>,
@@ -43,12 +44,19 @@ pub(crate) fn first_run(
     let mut run: Vec<LaneBatch> = Vec::with_capacity(batches.len());
     for batch in batches.into_iter().take_while(|batch| batch.transaction_status != TransactionStatus::Open) {
         let Some(batch) = clip_batch(batch, range)? else { continue };
-        if run.last().is_some_and(|last| last.next_offset() != batch.previous_end()) {
+        if run.last().is_some_and(|last| {
+            last.next_offset() != batch.previous_end()
+                || (has_unknown_outcome(&batch) && !has_unknown_outcome(last))
+        }) {
             break;
         }
         run.push(batch);
     }
     Ok(run)
+}
+
+pub(crate) fn has_unknown_outcome(batch: &LaneBatch) -> bool {
+    batch.transaction_status == TransactionStatus::Unknown
 }
 
 /// Returns the offset at which a read that had no usable batch continues: after its gaps, but not its open transactions.

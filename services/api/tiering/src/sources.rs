@@ -11,12 +11,11 @@ use meridian_reads::peers::PeerError;
 use meridian_reads::reads::ReadRouter;
 use meridian_reads::residency::may_send_stream_to_region;
 use meridian_reads::routed_read::read_lane_in_region;
-use meridian_storage::index::TransactionStatus;
 use meridian_types::{Hlc, Lane, NodeId, Offset, RegionId, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::{Instant, sleep};
 
-use crate::batches::{decided_end, first_run};
+use crate::batches::{decided_end, first_run, has_unknown_outcome};
 use crate::context::{BYTES_PER_READ, TierContext};
 
 /// A node that takes this long to fail is not asked again by the same [`Sources`].
@@ -129,7 +128,9 @@ impl Sources {
                 Some(first) if first.previous_end() > range.start => {
                     missing_end = missing_end.min(first.previous_end())
                 }
-                Some(first) if first.transaction_status == TransactionStatus::Unknown => {
+                Some(first) if has_unknown_outcome(first) => {
+                    let known = batches.iter().find(|batch| !has_unknown_outcome(batch));
+                    missing_end = missing_end.min(known.map_or(end, LaneBatch::previous_end));
                     with_unknown_outcome.get_or_insert(Lookup::Found { batches, end, node });
                 }
                 Some(_) => {
@@ -138,7 +139,10 @@ impl Sources {
                 }
             }
         }
-        with_unknown_outcome.unwrap_or(Lookup::Missing {
+        // A tiered outcome is final, so an unknown one waits until all other regions have responded.
+        let is_final =
+            obstacles.iter().all(|(region, obstacle)| *region == context.region() || obstacle.is_none());
+        with_unknown_outcome.filter(|_| is_final).unwrap_or(Lookup::Missing {
             end: missing_end,
             obstacle: obstacles.into_values().flatten().next(),
         })
@@ -172,7 +176,7 @@ impl Sources {
         let is_new_source = !run.is_empty() && self.last_source != Some((node, lane, range.end));
         if read_end <= range.start {
             return unavailable("a transaction is still open there");
-        } else if is_new_source && region != context.region() && has_diverged(source, range.end).await {
+        } else if is_new_source && region != context.region() && has_diverged(source, range.end).await? {
             return unavailable("its copy has diverged");
         }
         let end = run.last().map_or(read_end, LaneBatch::next_offset);
@@ -181,11 +185,18 @@ impl Sources {
 }
 
 /// Compares one batch with this region's. The same batch implies the same history before it.
-async fn has_diverged(source: LaneSource<'_>, offset: Offset) -> bool {
-    let Ok(Some(local)) = (LaneSource { node: None, ..source }).batch_at(offset).await else { return false };
-    let Ok(Some(remote)) = source.batch_at(local.base_offset).await else { return false };
-    remote.base_offset <= local.base_offset
+async fn has_diverged(source: LaneSource<'_>, offset: Offset) -> Result<bool, ApiError> {
+    let Ok(Some(local)) = (LaneSource { node: None, ..source }).batch_at(offset).await else {
+        return Ok(false);
+    };
+    let remote = match source.batch_at(local.base_offset).await {
+        Ok(Some(remote)) => remote,
+        Err(error) if error.reason != Reason::Damaged => return Err(error),
+        // Damage after the range must not prevent its copy.
+        _ => return Ok(false),
+    };
+    Ok(remote.base_offset <= local.base_offset
         && !local.is_filler()
         && !remote.is_filler()
-        && remote.hlc != local.hlc
+        && remote.hlc != local.hlc)
 }

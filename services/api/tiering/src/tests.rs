@@ -285,3 +285,11 @@ fn run_ends_at_a_gap_or_an_open_transaction() {
         (1, Some(Offset(10)))
     );
 }
+
+#[test]
+fn unknown_outcome_starts_a_new_run() {
+    let (mut batches, range) = ([0, 1, 2].map(batch).map(from_tiered), offsets(&(0..3)));
+    batches[1].transaction_status = TransactionStatus::Unknown;
+    assert_eq!(first_run(batches.to_vec(), &range).unwrap().len(), 1);
+    assert_eq!(first_run(batches[1..].to_vec(), &range).unwrap().len(), 2);
+}

@@ -47,6 +47,8 @@ fn set_small_memory_limits(table: &mut toml::Table) {
     .parse()
     .expect("settings");
     table.insert("limits".to_owned(), limits.into());
+    // An unused bucket would raise the bound.
+    table.remove("tiering");
 }
 
 fn connect(endpoint: &str) -> EventServiceClient<Channel> {

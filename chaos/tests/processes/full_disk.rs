@@ -100,6 +100,8 @@ impl Fixture {
             cluster.terminate(region);
             cluster.edit_config(region, |table| {
                 table["node"].as_table_mut().expect("a section").insert("data".to_owned(), "anew".into());
+                // The bucket belongs to the cluster in the old directories.
+                table.remove("tiering");
             });
         }
         let data_dir = disk.0.to_str().expect("the temporary path is UTF-8").to_owned();

@@ -149,6 +149,8 @@ fi
 
 start "$data"
 stop_dev
+# A new cluster needs unclaimed buckets.
+rm -f "$data"/tiering/*/meridian-owner.json
 # Format the nodes again: with small files that are settled without delay, and with authentication.
 for node in "$data"/*-1; do
     rm -r "$node"/{volume,index,catalog,placement}

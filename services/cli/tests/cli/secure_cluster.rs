@@ -225,10 +225,10 @@ fn collect_secrets(dir: &Path) -> Vec<String> {
                 dirs.push(entry);
             } else if entry.extension().is_some_and(|kind| kind == "key") {
                 let text = std::fs::read_to_string(&entry).unwrap();
-                // For an API key, take the part after its id. For a PEM key, take a line of its body.
+                // For an API key, take the part after its id. For a PEM or master key, take a line of base64.
                 let secret = match text.trim().rsplit_once('_') {
                     Some((_, secret)) => secret,
-                    None => text.lines().nth(1).unwrap(),
+                    None => text.lines().find(|line| !line.starts_with("-----")).unwrap(),
                 };
                 secrets.push(secret.to_owned());
             }
@@ -256,7 +256,7 @@ fn check_and_support_bundle_handle_down_node_and_omit_secrets() {
         assert_eq!(result.status.code(), Some(1), "{output}{}", String::from_utf8_lossy(&result.stderr));
         assert!(output.starts_with("PROBLEM  this is a development cluster"), "{output}");
         // Links may still be connecting.
-        if output.ends_with("\nfine     nodes, shards, links, data\n1 problem\n") {
+        if output.ends_with("\nfine     nodes, shards, links, data, tiering\n1 problem\n") {
             break;
         }
         assert!(started_at.elapsed() < READY_TIMEOUT, "{output}");

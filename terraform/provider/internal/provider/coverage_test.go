@@ -57,6 +57,11 @@ var exclusions = map[string]string{
 	"TopologyService.FailOverRegion": "A one-time action: `meridian region failover`.",
 	"TopologyService.FailBackRegion": "A one-time action: `meridian region failback`.",
 
+	"TieringService.FillStream":      "A one-time action: `meridian stream fill`.",
+	"TieringService.RotateTenantKey": "A one-time action: `meridian tenant rotate-key`.",
+	"TieringService.GetTenantKeys":   "Live data: `meridian tenant keys`.",
+	"TieringService.ListBuckets":     "Live data: `meridian check`.",
+
 	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
 	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",
 
@@ -122,7 +127,7 @@ func TestProviderCoversTheAPI(t *testing.T) {
 	}
 	for _, file := range []protoreflect.FileDescriptor{v1.File_meridian_v1_streams_proto, v1.File_meridian_v1_access_proto, v1.File_meridian_v1_cluster_proto,
 		v1.File_meridian_v1_groups_proto, v1.File_meridian_v1_queues_proto, v1.File_meridian_v1_billing_proto,
-		v1.File_meridian_v1_topology_proto, v1.File_meridian_v1_links_proto, v1.File_meridian_v1_schemas_proto} {
+		v1.File_meridian_v1_topology_proto, v1.File_meridian_v1_links_proto, v1.File_meridian_v1_schemas_proto, v1.File_meridian_v1_tiering_proto} {
 		for i := range file.Services().Len() {
 			service := file.Services().Get(i)
 			for j := range service.Methods().Len() {

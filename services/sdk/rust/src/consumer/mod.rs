@@ -8,6 +8,7 @@ mod subscription;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt as _;
 use meridian_batch::{BatchError, BatchLimits, BatchRecordIter, Header, decode_batch};
 use meridian_types::{Cursor, CursorError, Hlc, Lane, Offset, Partition, StreamId, StreamName, Timestamp};
 use meridian_wire::backoff::Backoff;

@@ -3,9 +3,10 @@
 use std::ops::Range;
 
 use meridian_batch::{BatchError, BatchView, DenseRuns, retain_records};
+use meridian_metadata::catalog::TierLane;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_storage::index::TransactionStatus;
-use meridian_types::Offset;
+use meridian_types::{Hlc, Offset};
 
 /// Returns the part of a batch and its hole that lies in `range`, if that part has events or is known to have none.
 ///
@@ -59,8 +60,35 @@ pub(crate) fn has_unknown_outcome(batch: &LaneBatch) -> bool {
     batch.transaction_status == TransactionStatus::Unknown
 }
 
+/// Removes the events with an unknown outcome from an upload, because another region may have their marker. They stay on
+/// the disks, and are a gap in the tier until healing has asked all regions.
+pub(crate) fn leave_unknown_outcomes_to_healing(run: &mut Vec<LaneBatch>, tier: &mut TierLane) {
+    for batch in run.extract_if(.., |batch| has_unknown_outcome(batch) && !batch.is_marker_or_aborted()) {
+        // A newer batch before the tier's end would look like another history.
+        tier.last_hlc = tier.last_hlc.max(Hlc(batch.hlc));
+    }
+}
+
 /// Returns the offset at which a read that had no usable batch continues: after its gaps, but not its open transactions.
 pub(crate) fn decided_end(batches: &[LaneBatch]) -> Option<Offset> {
     let open = batches.iter().find(|batch| batch.transaction_status == TransactionStatus::Open);
     open.map(LaneBatch::previous_end).or(batches.last().map(LaneBatch::next_offset))
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::LogEpoch;
+
+    use super::*;
+
+    #[test]
+    fn upload_omits_only_events_with_unknown_outcomes() {
+        let unknown = |batch| LaneBatch { transaction_status: TransactionStatus::Unknown, ..batch };
+        let event =
+            |offset| LaneBatch { event_count: 1, hlc: offset, ..LaneBatch::gap_before(Offset(offset)) };
+        let marker = unknown(LaneBatch::filler(Offset(2)..Offset(3), 2, LogEpoch(0)));
+        let (mut run, mut tier) = (vec![event(1), marker.clone(), unknown(event(3))], TierLane::default());
+        leave_unknown_outcomes_to_healing(&mut run, &mut tier);
+        assert_eq!((run, tier.last_hlc), (vec![event(1), marker], Hlc(3)));
+    }
 }

@@ -14,7 +14,7 @@ use meridian_types::{Lane, Offset, StreamId};
 use meridian_wire::{ApiError, v1};
 use tokio::time::Instant;
 
-use crate::batches::{decided_end, first_run};
+use crate::batches::{decided_end, first_run, leave_unknown_outcomes_to_healing};
 use crate::context::{BYTES_PER_READ, Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
@@ -179,11 +179,12 @@ async fn upload_range(
                 first_run(batches, range).map_err(|error| damaged_batch_error(lane, range.start, &error))?;
             Ok((run.last().map_or(read_end, LaneBatch::next_offset), run))
         });
-        let (end, run) = match read {
+        let (end, mut run) = match read {
             Ok((end, _)) if end <= range.start => break,
             Ok(read) => read,
             Err(error) => return Ok(Some(error)),
         };
+        leave_unknown_outcomes_to_healing(&mut run, edit.draft.lane_mut(lane));
         edit.add(lane, run).await?;
         advance_end(edit.draft.lane_mut(lane), end);
         range.start = end;

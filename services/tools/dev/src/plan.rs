@@ -420,7 +420,7 @@ impl ClusterPlan {
         replace_file_atomically(&file, &json_bytes, FileReadAccess::SystemDefault).map_err(io_error(&file))
     }
 
-    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS, tiering and
+    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and
     /// listener settings.
     pub(super) fn write_node_config(
         &self,
@@ -430,10 +430,13 @@ impl ClusterPlan {
         let file = node.config_file(cluster_dir);
         let dir = node.dir(cluster_dir);
         std::fs::create_dir_all(&dir).map_err(io_error(&dir))?;
-        let is_witness = self.region(&node.region).is_some_and(|region| region.is_witness);
-        let tiering =
-            if is_witness { TieringSection::default() } else { provision_bucket(cluster_dir, &node.region)? };
         if !file.exists() {
+            let is_witness = self.region(&node.region).is_some_and(|region| region.is_witness);
+            let tiering = if is_witness {
+                TieringSection::default()
+            } else {
+                provision_bucket(cluster_dir, &node.region)?
+            };
             let config = NodeConfig { tiering, ..self.build_config(node, &file) };
             config.validate()?;
             write_config(&config)?;
@@ -471,9 +474,6 @@ impl ClusterPlan {
         config.listen.kafka = config.listen.kafka.or(planned_config.listen.kafka);
         config.listen.schema_registry =
             config.listen.schema_registry.or(planned_config.listen.schema_registry);
-        if config.tiering.url.is_none() {
-            config.tiering = tiering;
-        }
         if config.wan != self.wan_round_trip_times {
             config.wan.clone_from(&self.wan_round_trip_times);
             config.raft = config.raft.adjusted_for_rtt(self.wan_round_trip_times.max_round_trip());

@@ -1258,7 +1258,9 @@ spec:
                 nullable: true
                 properties:
                   credentialsSecretName:
-                    description: Secret whose key `credentials` holds the store's credentials file. Nodes reload it.
+                    description: >-
+                      Secret whose key `credentials` holds the store's credentials file. Nodes reload
+                      it.
                     nullable: true
                     pattern: ^[a-z0-9.-]+$
                     type: string
@@ -1276,7 +1278,9 @@ spec:
                     nullable: true
                     type: string
                   url:
-                    description: Bucket and prefix, such as `s3://acme/eu`, `gs://acme/eu` or `azure://acme/events/eu`.
+                    description: >-
+                      Bucket and prefix, such as `s3://acme/eu`, `gs://acme/eu` or
+                      `azure://acme/events/eu`.
                     pattern: ^(s3|gs|azure)://[A-Za-z0-9._/-]+$
                     type: string
                 required:

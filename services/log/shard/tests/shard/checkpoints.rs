@@ -262,14 +262,21 @@ fn with_mirrored(frames: Vec<Frame>, test: impl FnOnce(&NodeProcess)) {
 fn read_stops_where_the_cache_returns_a_frame_in_place_of_a_checkpoint() {
     let frames = origin_frames(FRAME_COUNT);
     with_mirrored(frames.clone(), |process| {
-        // A compaction has replaced frames 198 and 199 in the index, but the tail cache still has them.
-        let mut run = DroppedFrameRun::new(&frames[197].header, Timestamp(0));
-        run.add(&frames[198].header, Timestamp(0));
-        let location = process.index.frame_location(MIRROR_SHARD, Seq(198)).unwrap().unwrap();
+        let reader = process.host.reader();
+        let is_cached = |seq: &u64| reader.cached_applied_frames(MIRROR_SHARD, Seq(*seq), 1).is_some();
+        let first = (1..=FRAME_COUNT).find(is_cached).unwrap();
+        let read_seqs = || {
+            let read = reader.read_applied_frames(MIRROR_SHARD, Seq(first - 1), usize::MAX).unwrap();
+            Vec::from_iter(read.iter().map(|frame| frame.header.seq.0))
+        };
+        assert!(read_seqs().contains(&(first + 2)), "the read's file span ends too early: {:?}", read_seqs());
+        // A compaction replaces the first two cached frames in the index, but the tail cache still has them.
+        let mut run = DroppedFrameRun::new(&frames[first as usize - 1].header, Timestamp(0));
+        run.add(&frames[first as usize].header, Timestamp(0));
+        let location = process.index.frame_location(MIRROR_SHARD, Seq(first)).unwrap().unwrap();
         let result = CompactionResult { dropped_frame_runs: vec![(run, location)], ..Default::default() };
         process.index.apply_compaction(MIRROR_SHARD, &result, Timestamp(0)).unwrap();
-        let read = process.host.reader().read_applied_frames(MIRROR_SHARD, Seq(190), usize::MAX).unwrap();
-        assert_eq!(Vec::from_iter(read.iter().map(|frame| frame.header.seq.0)), Vec::from_iter(190..=198));
+        assert_eq!(read_seqs(), [first - 1, first]);
     });
 }
 

@@ -21,7 +21,7 @@ use crate::sources::{LaneSource, Lookup, Sources};
 
 type LaneRange = (Lane, Range<Offset>);
 
-/// What this node knows, without I/O, about the events that a pass could find.
+/// The locally known state that determines whether a pass could find more events.
 #[derive(Default, PartialEq, Eq)]
 struct PassInputs {
     gaps: Vec<LaneRange>,

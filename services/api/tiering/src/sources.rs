@@ -75,7 +75,7 @@ impl<'a> LaneSource<'a> {
     }
 }
 
-/// What the nodes have at the start of a range.
+/// The result of asking the nodes for the start of a range.
 pub(crate) enum Lookup {
     /// Batches without a gap, from the start of the range to `end`.
     Found { batches: Vec<LaneBatch>, end: Offset, node: NodeId },

@@ -26,9 +26,9 @@ pub struct EvictionLimits {
     local_origin: Origin,
     /// Whether this node has found its bucket to be the one that the catalog describes.
     is_bucket_verified: Arc<AtomicBool>,
-    /// What the links have reported about the shards of this origin.
+    /// The links' reports on the shards of this origin.
     reported_marks: Arc<DurableMarks>,
-    /// What the surveys have found out about all other shards.
+    /// The survey results for all other shards.
     surveyed_marks: Arc<DurableMarks>,
 }
 

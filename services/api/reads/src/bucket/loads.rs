@@ -32,7 +32,7 @@ const IDLE_LOOKUP_LIFETIME: Duration = Duration::from_secs(5);
 const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const FULL_CACHE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What is loaded, apart from its offsets. All loads of one source have the same type of result.
+/// The source of a load, without its offsets. All loads of one source have the same type of result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Source {
     pub lane: Lane,

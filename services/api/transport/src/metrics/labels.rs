@@ -86,7 +86,7 @@ labels! {
     StreamReasonLabel {
         /// The stream, formatted as in `StreamLabel`.
         stream: String,
-        /// What compaction waits for, or what failed.
+        /// The cause of a compaction pause or of a failure.
         reason: &'static str,
     }
 

@@ -94,7 +94,7 @@ impl TierLane {
     }
 }
 
-/// What one region's bucket holds of one stream.
+/// A stream's tiered data in one region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamTier {
     pub stream: StreamId,

@@ -34,9 +34,7 @@ impl BatchFilter {
     }
 
     fn survivor_count(&self, batch: &LaneBatch) -> usize {
-        (batch.base_offset.0..batch.next_offset().0)
-            .filter(|offset| self.compaction.survivors.contains(*offset))
-            .count()
+        self.compaction.survivors.range_cardinality(batch.base_offset.0..batch.next_offset().0) as usize
     }
 
     /// Whether the batch loses events, or its transactional flag, so that it no longer needs its marker.

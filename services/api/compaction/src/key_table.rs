@@ -6,12 +6,17 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use hashbrown::HashTable;
 use meridian_types::Offset;
 use meridian_types::merge::Rank;
 use tokio::sync::Mutex;
 
-/// Entries are merged whenever their number has doubled, but not before there are this many.
-const MIN_ENTRIES_PER_MERGE: usize = 4096;
+/// A larger table reserves all its entries at once, because a growing `Vec` needs room for two copies.
+const SMALL_TABLE_ENTRIES: usize = 4096;
+/// A position, and the hash table's control byte.
+const INDEX_SLOT_BYTES: usize = size_of::<u32>() + 1;
+/// A full table gives up one part in this many of its hash range.
+const NARROWING_DIVISOR: u64 = 8;
 
 /// The memory for a node's key table. The scans for its volume and for its bucket take turns. Cheap to clone.
 #[derive(Clone)]
@@ -59,6 +64,21 @@ impl Entry {
         (self.hash_high, self.hash_low)
     }
 
+    /// Returns the entry's scope. Uncertain values share a scope of their own.
+    fn scope(&self, scope_by_lane_index: &[usize]) -> usize {
+        if self.kind == EntryKind::UncertainValue {
+            usize::MAX
+        } else {
+            scope_by_lane_index[self.lane_index()]
+        }
+    }
+
+    /// Avoids the top of `hash_high`, which hardly varies within a narrow range.
+    fn index_hash(&self, scope_by_lane_index: &[usize]) -> u64 {
+        let scope_hash = (self.scope(scope_by_lane_index) as u64).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        self.hash_high ^ (u64::from(self.hash_low) << 32) ^ scope_hash
+    }
+
     fn merge(&mut self, other: Self) {
         let (older, newer) = if self.is_older_than(&other) { (*self, other) } else { (other, *self) };
         *self = match (older.kind, newer.kind) {
@@ -72,10 +92,11 @@ impl Entry {
 }
 
 pub(crate) struct KeyTable {
+    /// One for each key and scope.
     entries: Vec<Entry>,
+    /// The positions of the entries.
+    index: HashTable<u32>,
     max_entries: usize,
-    /// The number of entries after the last merge.
-    merged_count: usize,
     hash_range: RangeInclusive<u64>,
     /// Randomly keyed, so that a publisher cannot delete another key by crafting a collision.
     hashers: [RandomState; 2],
@@ -85,10 +106,11 @@ pub(crate) struct KeyTable {
 impl KeyTable {
     pub fn new(scope_by_lane_index: Vec<usize>, max_bytes: usize) -> Self {
         assert!(scope_by_lane_index.len() <= 1 << 24, "a lane index fits into three bytes");
+        let index_bytes = (max_bytes / size_of::<Entry>()).next_power_of_two() * INDEX_SLOT_BYTES;
         Self {
             entries: Vec::new(),
-            max_entries: max_bytes / size_of::<Entry>(),
-            merged_count: 0,
+            index: HashTable::new(),
+            max_entries: max_bytes.saturating_sub(index_bytes) / size_of::<Entry>(),
             hash_range: 0..=u64::MAX,
             hashers: [RandomState::new(), RandomState::new()],
             scope_by_lane_index,
@@ -119,45 +141,81 @@ impl KeyTable {
     }
 
     pub fn insert(&mut self, entry: Entry) {
-        self.entries.push(entry);
-        if self.entries.len() < (2 * self.merged_count).max(MIN_ENTRIES_PER_MERGE).min(self.max_entries) {
+        let scopes = &self.scope_by_lane_index;
+        let found = self.index.find(entry.index_hash(scopes), |position| {
+            let other = &self.entries[*position as usize];
+            other.hash() == entry.hash() && other.scope(scopes) == entry.scope(scopes)
+        });
+        if let Some(position) = found {
+            self.entries[*position as usize].merge(entry);
             return;
         }
-        self.merge_entries();
-        // Keep a quarter free, so that merges stay rare.
-        if let Some(last_hash) = self.entries.get(self.max_entries * 3 / 4).map(|entry| entry.hash_high) {
-            self.entries.truncate(self.entries.partition_point(|entry| entry.hash_high <= last_hash));
-            self.hash_range = *self.hash_range.start()..=last_hash;
+        if self.entries.len() == SMALL_TABLE_ENTRIES {
+            self.entries.reserve_exact(self.max_entries.saturating_sub(SMALL_TABLE_ENTRIES));
         }
-        self.merged_count = self.entries.len();
+        self.entries.push(entry);
+        if self.entries.len() >= self.max_entries {
+            self.narrow_hash_range();
+        } else if self.entries.len() > self.index.capacity() {
+            // The index would grow by itself, but would read the entries in random order.
+            self.index = HashTable::with_capacity(self.entries.len());
+        }
+        self.index_new_entries();
+    }
+
+    fn index_new_entries(&mut self) {
+        let hash_at = |position: &u32| self.entries[*position as usize].index_hash(&self.scope_by_lane_index);
+        for position in self.index.len() as u32..self.entries.len() as u32 {
+            self.index.insert_unique(hash_at(&position), position, hash_at);
+        }
+    }
+
+    /// Keeps at least one key, so that every scan makes progress.
+    fn narrow_hash_range(&mut self) {
+        let hashes = self.entries.iter().map(|entry| entry.hash_high);
+        let (lowest, highest) =
+            hashes.fold((u64::MAX, 0), |(low, high), hash| (hash.min(low), hash.max(high)));
+        let last_hash = highest - (highest - lowest).div_ceil(NARROWING_DIVISOR);
+        self.entries.retain(|entry| entry.hash_high <= last_hash);
+        self.index.clear();
+        self.hash_range = *self.hash_range.start()..=last_hash;
     }
 
     /// Ends a scan: passes the entries of each key to `visit`, and empties the table. Returns whether the last hash range
     /// is finished, in which case the table starts again at the first.
     pub fn drain(&mut self, visit: impl FnMut(&[Entry])) -> bool {
-        self.merge_entries();
+        let scopes = &self.scope_by_lane_index;
+        // Within one scope, each key has a single entry.
+        if self.entries.windows(2).any(|pair| pair[0].scope(scopes) != pair[1].scope(scopes)) {
+            self.entries.sort_unstable_by_key(Entry::hash);
+        }
         self.entries.chunk_by(|left, right| left.hash() == right.hash()).for_each(visit);
         let (next_hash, is_finished) = self.hash_range.end().overflowing_add(1);
         self.entries.clear();
-        (self.merged_count, self.hash_range) = (0, next_hash..=u64::MAX);
+        self.index.clear();
+        self.hash_range = next_hash..=u64::MAX;
         is_finished
     }
+}
 
-    /// Sorts the entries by hash, and leaves one for each key and scope.
-    fn merge_entries(&mut self) {
-        let scope = |entry: &Entry| {
-            (entry.kind != EntryKind::UncertainValue).then(|| self.scope_by_lane_index[entry.lane_index()])
-        };
-        let compare = |left: &Entry, right: &Entry| {
-            left.hash().cmp(&right.hash()).then_with(|| scope(left).cmp(&scope(right)))
-        };
-        self.entries.sort_unstable_by(compare);
-        self.entries.dedup_by(|entry, kept| {
-            let is_duplicate = compare(entry, kept).is_eq();
-            if is_duplicate {
-                kept.merge(*entry);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allocations_stay_within_the_budget() {
+        for max_bytes in [250_000, 327_680, 400_000] {
+            let mut table = KeyTable::new(vec![0], max_bytes);
+            for offset in (0..20_000).map(Offset) {
+                let key = offset.0.to_le_bytes();
+                if let Some(entry) = table.new_entry(&key, EntryKind::Value, Rank::default(), 0, offset) {
+                    table.insert(entry);
+                }
             }
-            is_duplicate
-        });
+            let bytes = table.entries.capacity() * size_of::<Entry>() + table.index.allocation_size();
+            // The index has up to 16 bytes of padding.
+            assert!(bytes <= max_bytes + 16, "{bytes} bytes exceed {max_bytes}");
+            assert!(table.entries.len() > max_bytes / 64);
+        }
     }
 }

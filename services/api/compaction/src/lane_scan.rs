@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::join;
 use meridian_batch::{
     BatchError, BatchLimits, BatchRecordIter, BatchView, TransactionMarker, clear_transactional_flag,
     decode_batch, is_possibly_superseded,
@@ -101,8 +102,11 @@ impl LaneScanner<'_> {
     ) -> Result<Selector, PassError> {
         let (lane, reads) = (horizon.lane, self.gateway.reads());
         let (budget, mut next, mut known_gap) = (ByteBudget::new(BYTES_PER_READ as u64), Offset::ZERO, None);
+        let (mut from, mut parts) = (next, Vec::new());
         while next < horizon.compact_before {
-            let from = next;
+            // The previous read's events are added during this read.
+            let adding = add_batches(selector, (lane, lane_index), from, std::mem::take(&mut parts));
+            from = next;
             let reader = LaneReader {
                 read_router: reads,
                 lane,
@@ -114,8 +118,9 @@ impl LaneScanner<'_> {
                 memory_budget: &budget,
                 holds_memory_permit: false,
             };
-            let read = with_read_timeout(reader.read(&mut known_gap)).await?;
-            let batches = read.map_or_else(Vec::new, |(batches, ..)| batches);
+            let (added, read) = join(adding, with_read_timeout(reader.read(&mut known_gap))).await;
+            selector = added?;
+            let batches = read?.map_or_else(Vec::new, |(batches, ..)| batches);
             next = batches.last().map_or(from, LaneBatch::next_offset);
             if next <= from {
                 return Err(PassError::ShortLane(lane, from));
@@ -123,7 +128,7 @@ impl LaneScanner<'_> {
             if batches[0].previous_end() > from {
                 self.check_gap_is_final(lane, batches[0].previous_end())?;
             }
-            let mut parts = Vec::with_capacity(batches.len());
+            parts.reserve(batches.len());
             for batch in batches.into_iter().take_while(|batch| batch.previous_end() < horizon.compact_before)
             {
                 if Hlc(batch.hlc).time() > self.newest_purged_time && !batch.is_filler() {
@@ -131,14 +136,8 @@ impl LaneScanner<'_> {
                 }
                 self.classify(horizon, batch, &mut parts).await?;
             }
-            let added = run_blocking(move || {
-                let result =
-                    parts.into_iter().try_for_each(|part| add_batch(&mut selector, lane_index, from, part));
-                Ok(result.map(|()| selector))
-            });
-            selector = added.await?.map_err(|error| damaged_batch_error(lane, from, &error))?;
         }
-        Ok(selector)
+        add_batches(selector, (lane, lane_index), from, parts).await
     }
 
     /// Fails if an unreachable region may fill a gap, which could hold the tombstone of a local value.
@@ -223,6 +222,20 @@ impl LaneScanner<'_> {
 
 pub(crate) fn decode(batch: LaneBatch) -> Result<BatchRecordIter, BatchError> {
     decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
+}
+
+/// Runs [`add_batch`] for each part, on a blocking thread.
+async fn add_batches(
+    mut selector: Selector,
+    (lane, lane_index): (Lane, usize),
+    from: Offset,
+    parts: Vec<(LaneBatch, Rank, Treatment)>,
+) -> Result<Selector, PassError> {
+    let added = run_blocking(move || {
+        let result = parts.into_iter().try_for_each(|part| add_batch(&mut selector, lane_index, from, part));
+        Ok(result.map(|()| selector))
+    });
+    Ok(added.await?.map_err(|error| damaged_batch_error(lane, from, &error))?)
 }
 
 /// Adds a batch of a read that started at `from`, and the hole before it.

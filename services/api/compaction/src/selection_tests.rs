@@ -191,8 +191,8 @@ fn uncovered_offsets_and_their_markers_stay() {
 /// The ratio of keys to memory is that of 20 million keys in a node's table.
 #[test]
 fn full_table_needs_few_scans() {
-    let (key_count, mut scan_count) = (10_000_u64, 0);
-    let table_bytes = (160 << 20) / 2000;
+    let (key_count, mut scan_count) = (20_000_000_u64 / 2048, 0);
+    let table_bytes = (160 << 20) / 2048;
     let mut selector = Selector::new(vec![lane_horizon(0, 2 * key_count, 0)], false, table_bytes);
     while selector.next_scan().is_some() {
         for offset in (0..2 * key_count).map(Offset) {
@@ -205,7 +205,8 @@ fn full_table_needs_few_scans() {
         selector.finish_scan();
         scan_count += 1;
     }
-    assert_eq!(scan_count, 7);
+    // A scan ends with 1,568 to 1,792 keys, depending on their random hashes.
+    assert!((6..=7).contains(&scan_count), "{scan_count} scans");
     assert!(selector.into_selection().lanes[0].survivors.iter().eq(key_count..2 * key_count));
 }
 

@@ -81,27 +81,36 @@ impl ShardHost {
                 lanes_by_shard.entry(state.shard).or_default().push(LanePass::new(compaction));
             }
         }
+        let mut passes = BTreeMap::new();
         for (shard, lanes) in lanes_by_shard {
-            let mut pass = ShardPass {
+            let pass = ShardPass {
                 reader: reader.clone(),
                 writer: self.shared.writer.clone(),
                 clock: self.shared.clock.clone(),
                 shard,
                 durable_seq: reader.index().last_durable_frame(shard).map_or(Seq::ZERO, |last| last.seq),
                 lanes,
+                last_file_number: 0,
                 removed_bytes: 0,
             };
-            while !pass.lanes.is_empty() {
-                // A repair can wait for the cleaner to free space, so its lock comes first.
-                let _repair_guard = reader.quarantine().repair_write_lock.lock().await;
-                let cleaner_guard = self.cleaner_lock.clone().lock_owned().await;
-                let step = tokio::task::spawn_blocking(move || {
-                    let _guard = cleaner_guard;
-                    pass.step().map(|()| pass)
-                });
-                pass = step.await.map_err(|_| LogCompactionError::NodeStopping)??;
+            passes.insert((pass.last_file_number, shard), pass);
+        }
+        // The shards advance through the volume together. Otherwise the cleaner would find partly dead files, and copy
+        // frames that are about to be replaced.
+        while let Some((_, mut pass)) = passes.pop_first() {
+            // A repair can wait for the cleaner to free space, so its lock comes first.
+            let _repair_guard = reader.quarantine().repair_write_lock.lock().await;
+            let cleaner_guard = self.cleaner_lock.clone().lock_owned().await;
+            let step = tokio::task::spawn_blocking(move || {
+                let _guard = cleaner_guard;
+                pass.step().map(|()| pass)
+            });
+            let pass = step.await.map_err(|_| LogCompactionError::NodeStopping)??;
+            if pass.lanes.is_empty() {
+                report.removed_bytes += pass.removed_bytes;
+            } else {
+                passes.insert((pass.last_file_number, pass.shard), pass);
             }
-            report.removed_bytes += pass.removed_bytes;
         }
         self.flush_index().await;
         Ok(report)
@@ -136,9 +145,7 @@ impl LanePass {
     }
 
     fn survivor_count(&self, frame: &IndexedFrame) -> usize {
-        (frame.base_offset.0..frame.next_offset().0)
-            .filter(|offset| self.compaction.survivors.contains(*offset))
-            .count()
+        self.compaction.survivors.range_cardinality(frame.base_offset.0..frame.next_offset().0) as usize
     }
 
     /// Returns the replacement of a frame, or `None` if it needs none.
@@ -183,6 +190,8 @@ struct ShardPass {
     durable_seq: Seq,
     /// The unfinished lanes.
     lanes: Vec<LanePass>,
+    /// The volume file of the last frame that was examined.
+    last_file_number: u64,
     removed_bytes: u64,
 }
 
@@ -197,12 +206,14 @@ impl ShardPass {
         }
         let (shard, reader, volume) = (self.shard, &self.reader, self.reader.volume());
         let (mut compacted, mut removed, mut read_bytes) = (Vec::new(), Vec::new(), 0);
+        let (mut write_position, mut has_other_writes) = (volume.write_position(), false);
         for PendingFrame { lane_index, row, is_last } in pending_frames {
             if read_bytes >= MAX_READ_BYTES_PER_STEP {
                 break;
             }
             let lane = &mut self.lanes[lane_index];
             lane.next_offset = row.next_offset();
+            self.last_file_number = row.location.file_number;
             if lane.is_untouched(&row) {
                 continue;
             }
@@ -232,13 +243,18 @@ impl ShardPass {
             FileCompactionPlan::for_log_compaction(shard, compacted, &removed, reader.index(), volume)?;
         while let Some(step) = plan.next_step(volume, MAX_BYTES_PER_WRITE)? {
             let start = Instant::now();
+            has_other_writes |= volume.write_position() != write_position;
             // The volume writer ends the process if the disk has failed.
             let Ok(Some(locations)) = self.writer.write_priority_entries(&step.entries, false) else {
                 return Err(LogCompactionError::NoSpace(shard));
             };
+            write_position = volume.write_position();
+            has_other_writes |= self.writer.queued_bytes() > 0;
             reader.index().apply_compaction(shard, &step.into_result(&locations), self.clock.now())?;
             // Leave at least half of the writer's time to publishes.
-            std::thread::sleep(start.elapsed());
+            if has_other_writes {
+                std::thread::sleep(start.elapsed());
+            }
         }
         Ok(())
     }

@@ -69,25 +69,33 @@ async fn fill_topic(bench: &BenchRunner<'_>, broker: &BrokerClient, keys: u64) -
     Ok(events)
 }
 
-/// Returns the seconds from the change of policy to the end of the pass, and the growth of memory in MiB.
+/// Returns the seconds from the advance of the horizon to the end of the pass, and the growth of memory in MiB.
 async fn compact_on_meridian(bench: &BenchRunner<'_>, keys: u64) -> Result<(f64, f64), BenchError> {
     let address = RegionSite::on_loopback("us").free_addresses(1)?[0];
-    // The first line continues the `[listen]` table.
-    let settings = format!("kafka = '{address}'\n[storage]\nretention_check_every = '100ms'\n");
-    let mut cluster = start_node(bench, &settings).await?;
+    // The line continues the `[listen]` table.
+    let mut cluster = start_node(bench, &format!("kafka = '{address}'\n")).await?;
     fill_topic(bench, &BrokerClient::new(address)?, keys).await?;
     restart_node(bench, &mut cluster).await?;
     let (broker, nodes) = (BrokerClient::new(address)?, cluster.node_processes());
     reset_peak_rss(&nodes)?;
     let idle_bytes = resident_bytes(nodes[0].pid)?;
     broker.replace_topic_configs(STREAM, &COMPACTING_CONFIGS).await?;
+    let admin = cluster.regions()[0].client.admin();
+    wait_for("the wait for a horizon", async || {
+        Ok(admin.get_stream(STREAM).await?.compaction.is_some_and(|status| status.generation > 0))
+    })
+    .await?;
     let seconds = wait_for("log compaction", async || {
         Ok(cluster.metric_sum("meridian_log_compaction_runs_total").await? > 0.0)
     })
     .await?;
     let added_bytes = peak_resident_bytes(nodes[0].pid)?.saturating_sub(idle_bytes);
-    time_read(&cluster.regions()[0].client, None, keys).await?;
-    drop(broker);
+    let read_seconds = time_read(&cluster.regions()[0].client, None, keys).await?;
+    eprintln!(
+        "  Meridian compacted in {seconds:.1} s and {} MiB, and read the result in {read_seconds:.1} s",
+        added_bytes >> 20
+    );
+    drop((broker, admin));
     cluster.shutdown().await?;
     Ok((seconds, added_bytes as f64 / BYTES_PER_MIB))
 }

@@ -27,7 +27,7 @@ const STREAM: &str = "history";
 const SMALL_VALUE_BYTES: usize = 100;
 const BYTES_PER_MIB: f64 = (1 << 20) as f64;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-const BACKGROUND_WORK_TIMEOUT: Duration = Duration::from_secs(1800);
+const BACKGROUND_WORK_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs the benchmarks named in `only` (all if empty) in a new directory and returns a Markdown table.
 pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String, BenchError> {

@@ -1,9 +1,8 @@
 //! Compares a compacted table with one that has had ten times as many updates.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use meridian_sdk::{Event, PublisherOptions};
-use tokio::time::sleep;
 
 use super::{
     SMALL_VALUE_BYTES, STREAM, ratio, read_stream, start_node, stream_settings, time_read, wait_for,
@@ -17,10 +16,10 @@ use crate::text::format_count;
 
 const KEYS: u64 = 1_000;
 const BASELINE_UPDATES: u64 = 100_000;
-const READS: usize = 21;
+const READS: usize = 201;
 const NODE_SETTINGS: &str = "[storage]\nretention_check_every = '1s'\ndropped_leaves_within = '5s'\n";
-/// Three times `dropped_leaves_within`.
-const RECLAMATION_TIME: Duration = Duration::from_secs(15);
+/// Longer than `dropped_leaves_within`, two checks and the 10 s for which a released file stays readable.
+const SETTLING_TIME: Duration = Duration::from_secs(20);
 
 pub async fn measure(
     bench: &BenchRunner<'_>,
@@ -51,8 +50,15 @@ async fn measure_table(bench: &BenchRunner<'_>, updates: u64) -> Result<[f64; 2]
     publisher.flush().await?;
     drop(publisher);
     wait_for("log compaction", async || Ok(read_stream(client, None).await? <= KEYS)).await?;
-    sleep(RECLAMATION_TIME).await;
-    let volume_bytes = cluster.metric_sum("meridian_volume_size_bytes").await?;
+    let (mut volume_bytes, mut shrank_at) = (0.0, Instant::now());
+    wait_for("volume compaction", async || {
+        let bytes = cluster.metric_sum("meridian_volume_size_bytes").await?;
+        if bytes < std::mem::replace(&mut volume_bytes, bytes) {
+            shrank_at = Instant::now();
+        }
+        Ok(shrank_at.elapsed() > SETTLING_TIME)
+    })
+    .await?;
     let mut seconds = Vec::new();
     for _ in 0..READS {
         seconds.push(time_read(client, None, KEYS).await?);

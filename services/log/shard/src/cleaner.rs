@@ -40,6 +40,9 @@ const COMPACTION_RETRY_BACKOFF_BOUNDS: (Duration, Duration) =
 /// Minimum number of files that a compaction must free before it may use the reserved disk space. On a full disk, a
 /// compaction takes two files from the reserve before it frees any, so a lower minimum could shrink the reserve.
 const MIN_FREED_FILES_TO_USE_DISK_RESERVE: usize = 3;
+/// A grace period ends at the first check that finds the disk nearly full. Publishes would otherwise be limited to the
+/// free space per grace period. A reader that is too late gets a transient error.
+pub(crate) const SPACE_CHECKS_PER_GRACE_PERIOD: u32 = 10;
 /// Default for the maximum time that deleted data stays on disk.
 const DEFAULT_MAX_DEAD_DATA_AGE: Duration = Duration::from_secs(24 * 3600);
 
@@ -51,7 +54,7 @@ pub struct CleanerConfig {
     /// Maximum time that deleted data stays on disk. After this time, the file that holds the data is compacted, even
     /// if only a small part of the file is deleted data.
     pub max_dead_data_age: Duration,
-    /// How long a released file stays readable before it is removed.
+    /// How long a released file stays readable before it is removed, unless the disk is nearly full.
     pub file_removal_grace_period: Duration,
 }
 
@@ -162,9 +165,7 @@ impl VolumeCleaner {
     ) -> Result<(CleanupReport, Vec<u64>), CompactionError> {
         let now = self.retention_clock.now(self.reader.index(), clock.now(), Instant::now())?;
         self.pass_started_at = now;
-        // A compacted file may since have been retired as damaged.
-        self.last_write_round_by_compacted_file
-            .retain(|file, _| crate::erase::volume_file_exists(self.reader.volume(), *file));
+        self.forget_removed_files()?;
         let mut report = CleanupReport::default();
         // `is_disk_full` alone does not prove that the disk is full, because it is also true when the process has run
         // out of file descriptors. Check the free space too.
@@ -208,6 +209,18 @@ impl VolumeCleaner {
             (files_to_compact.clone(), shortfall_bytes > 0, false);
         self.update_throttle();
         Ok((report, files_to_compact))
+    }
+
+    /// A compacted file may since have been retired as damaged, and a crash can leave the dead-byte count of a removed
+    /// file in the index. That count would pass for space that is about to be reclaimed.
+    fn forget_removed_files(&mut self) -> Result<(), IndexError> {
+        // Read the counts first, because the writer keeps adding files.
+        let counted_files = self.reader.index().dead_bytes_by_file().into_keys();
+        let files: HashMap<u64, u64> = self.reader.volume().file_numbers_and_lengths().into_iter().collect();
+        self.last_write_round_by_compacted_file.retain(|file, _| files.contains_key(file));
+        counted_files
+            .filter(|file| !files.contains_key(file))
+            .try_for_each(|file| self.reader.index().remove_dead_bytes_row(file))
     }
 
     /// Adds the files whose padding is worth reclaiming.

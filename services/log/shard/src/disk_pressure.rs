@@ -60,6 +60,11 @@ impl EarlyDeletion {
     }
 }
 
+/// Returns whether the disk lacks the minimum headroom. The volume writer reports disk errors.
+pub(crate) fn is_nearly_full(writer: &WriterHandle) -> bool {
+    writer.space_shortfall_bytes(MIN_FREE_SPACE_IN_FILES * writer.file_bytes()).is_ok_and(|bytes| bytes > 0)
+}
+
 /// Tracks free disk space and applies the [`DiskFullPolicy`].
 pub(crate) struct DiskPressureHandler {
     reader: LogReader,

@@ -22,8 +22,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::barrier_requests::BarrierRequestQueue;
-use crate::cleaner::{CleanerConfig, VolumeCleaner};
-use crate::disk_pressure::DiskFullPolicy;
+use crate::cleaner::{CleanerConfig, SPACE_CHECKS_PER_GRACE_PERIOD, VolumeCleaner};
+use crate::disk_pressure::{DiskFullPolicy, is_nearly_full};
 use crate::erase;
 use crate::lanes_summary::ShardLanesSummary;
 use crate::producer_lookups::ProducerLookupQueue;
@@ -464,9 +464,10 @@ impl ShardHost {
     /// Returns the volume's space and write statistics.
     pub fn volume_usage(&self) -> VolumeUsage {
         let SharedShardResources { index, volume, writer, .. } = &self.shared;
+        let (dead, files) = (index.dead_bytes_by_file(), volume.file_numbers_and_lengths());
         VolumeUsage {
-            total_bytes: volume.stored_bytes(),
-            dead_bytes: index.dead_bytes_by_file().values().map(|dead| dead.bytes).sum(),
+            total_bytes: files.iter().map(|(_, len)| len).sum(),
+            dead_bytes: files.iter().filter_map(|(file, len)| Some(dead.get(file)?.bytes.min(*len))).sum(),
             written_bytes: writer.written_bytes(),
             reused_file_count: writer.reused_file_count(),
         }
@@ -535,7 +536,6 @@ impl ShardHost {
         let mut scan_delay = config.lane_scan_interval;
         loop {
             let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;
-            let _guard = self.cleaner_lock.lock().await;
             let result = self.run_cleaner_pass(&cleaner, config, &mut scan_delay, &on_report).await;
             if let Err(error) = result {
                 match error {
@@ -562,6 +562,7 @@ impl ShardHost {
         scan_delay: &mut Duration,
         on_report: impl Fn(crate::CleanupReport),
     ) -> Result<(), CompactionError> {
+        let guard = self.cleaner_lock.lock().await;
         let (clock, scan_start) = (self.shared.clock.clone(), Instant::now());
         let (report, due_files) =
             run_blocking_cleaner_work(cleaner, move |cleaner| cleaner.trim_all_lanes(&*clock)).await?;
@@ -592,7 +593,14 @@ impl ShardHost {
             run_blocking_cleaner_work(cleaner, |cleaner| Ok(cleaner.release_compacted_files())).await?;
         // Flush again, so that the next recovery starts after the released files.
         self.flush_index().await;
-        tokio::time::sleep(config.file_removal_grace_period).await;
+        drop(guard);
+        for _ in 0..SPACE_CHECKS_PER_GRACE_PERIOD {
+            tokio::time::sleep(config.file_removal_grace_period / SPACE_CHECKS_PER_GRACE_PERIOD).await;
+            if run_blocking_cleaner_work(cleaner, |cleaner| Ok(is_nearly_full(&cleaner.writer))).await? {
+                break;
+            }
+        }
+        let _guard = self.cleaner_lock.lock().await;
         run_blocking_cleaner_work(cleaner, move |cleaner| Ok(cleaner.remove_files(&released_files)?)).await
     }
 

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use crate::cleaner::clean_until;
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
 use crate::retention_holds::tiered_until;
 use meridian_shard::{
-    CleanerConfig, DiskFullPolicy, EarlyDeletion, LaneRetention, RetentionLookup, ShardPublishRequest,
+    CleanerConfig, DiskFullPolicy, EarlyDeletion, LaneCompaction, LaneRetention, RetentionLookup,
+    ShardPublishRequest,
 };
-use meridian_types::{Lane, Offset, Partition, Seq, StreamId};
+use meridian_types::{Lane, Offset, Partition, Seq, StreamId, Timestamp};
 
 const FILE: u64 = 64 << 10;
 /// Size of the disk reserve. It consists of six preallocated files, each half the size of a volume file, and
@@ -293,4 +295,46 @@ fn full_disk_evicts_uploaded_events_instead_of_dropping_older_ones() {
         drop(runtime);
         node.shut_down(process);
     }
+}
+
+#[test]
+fn log_compaction_frees_a_full_disk_before_the_grace_period_ends() {
+    const CONFIG: CleanerConfig =
+        CleanerConfig { file_removal_grace_period: WAIT_TIMEOUT, ..FAST_CLEANER_CONFIG };
+    let (mut node, runtime) = (SimNode::new(25), runtime());
+    let process = runtime.block_on(async {
+        let process = start_with_capacity(&mut node, 24 * FILE);
+        assert!(process.wait_ready().await);
+        let lane = lane(STREAM, partition_in_shard(0));
+        fill_disk(&process, lane).await;
+        let (_, before) = lane_bounds(&process, lane);
+        let survivors = (0..before.0).step_by(100).collect();
+        let compaction = LaneCompaction { lane, before, survivors, untouched: Vec::new() };
+        process.host.compact_lanes(vec![compaction]).await.expect("the last file has room");
+        let cleaner = process.host.run_cleaner(CONFIG, one_year_retention(), DiskFullPolicy::Reject, |_| {});
+        let has_room = || !process.host.is_disk_full() && process.host.stored_bytes() < 8 * FILE;
+        tokio::select! {
+            () = cleaner => panic!("the cleaner has stopped"),
+            () = wait_until("there is room", has_room) => {}
+        }
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+#[test]
+fn removed_file_has_no_dead_bytes() {
+    let (mut node, runtime) = (SimNode::new(26), runtime());
+    let process = runtime.block_on(async {
+        let process = start_with_capacity(&mut node, u64::MAX);
+        assert!(process.wait_ready().await);
+        process.index.record_dead_bytes([(1_000, FILE)].into(), Timestamp(1)).expect("an index");
+        assert_eq!(process.host.volume_usage().dead_bytes, 0);
+        clean_until(&process, one_year_retention(), |process| process.index.dead_bytes_by_file().is_empty())
+            .await;
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
 }

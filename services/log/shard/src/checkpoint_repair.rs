@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use meridian_storage::index::{CompactionResult, Index, IndexError, RecentProducerBatch};
 use meridian_storage::{
-    ChainHash, DroppedFrameRun, Frame, FrameKind, FrameLocation, VolumeEntry, WriterHandle,
+    ChainHash, DroppedFrameRun, Frame, FrameHeader, FrameKind, FrameLocation, VolumeEntry, WriterHandle,
 };
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
@@ -233,4 +233,23 @@ pub fn extend_dropped_frame_run(run: Option<DroppedFrameRun>, frame: &Frame) -> 
         run.record_producer_batch((header.stream, header.partition, producer.id), producer.epoch, batch);
     }
     run
+}
+
+/// Replaces each run of excluded frames among the consecutive `frames` with a checkpoint. Only committed frames of events
+/// may be excluded.
+pub fn replace_with_checkpoints(
+    frames: Vec<Frame>,
+    is_excluded: impl Fn(&FrameHeader) -> bool,
+) -> Vec<Frame> {
+    let (mut result, mut run) = (Vec::new(), None::<DroppedFrameRun>);
+    for frame in frames {
+        if is_excluded(&frame.header) {
+            run = Some(extend_dropped_frame_run(run, &frame));
+        } else {
+            result.extend(run.take().map(|run| run.to_checkpoint()));
+            result.push(frame);
+        }
+    }
+    result.extend(run.map(|run| run.to_checkpoint()));
+    result
 }

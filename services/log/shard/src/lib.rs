@@ -62,7 +62,7 @@ mod traced;
 mod unproven_frames;
 
 pub use barrier_requests::{BarrierRequest, BarrierRequestQueue};
-pub use checkpoint_repair::{CheckpointRepair, extend_dropped_frame_run};
+pub use checkpoint_repair::{CheckpointRepair, extend_dropped_frame_run, replace_with_checkpoints};
 pub use cleaner::{CleanerConfig, CleanupReport};
 pub use digest::{DigestPass, DigestTotals, LaneDigest, LaneRange};
 pub use digest_worker::{DigestPriority, MAX_LANES_PER_DIGEST_PASS};

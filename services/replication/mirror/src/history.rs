@@ -3,8 +3,8 @@
 
 use std::collections::BTreeSet;
 
-use meridian_shard::extend_dropped_frame_run;
-use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
+use meridian_shard::replace_with_checkpoints;
+use meridian_storage::{Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, Origin, RegionId, StreamId, TenantId, Timestamp};
 
 /// The time from which a region copies the other regions' events.
@@ -30,22 +30,11 @@ impl HistoryLimit {
     /// Replaces each run of excluded frames among the consecutive `frames` with a checkpoint. The state of groups and
     /// queues is never replaced, nor are the events of compact-only streams.
     pub fn replace_excluded_frames(&self, frames: Vec<Frame>) -> Vec<Frame> {
-        let is_excluded = |FrameHeader { kind, origin, tenant, stream, hlc, .. }: FrameHeader| {
+        replace_with_checkpoints(frames, |&FrameHeader { kind, origin, tenant, stream, hlc, .. }| {
             kind == FrameKind::Events
                 && self.excludes(origin, tenant, hlc)
                 && !self.compact_only_streams.contains(&stream)
-        };
-        let (mut result, mut run) = (Vec::new(), None::<DroppedFrameRun>);
-        for frame in frames {
-            if is_excluded(frame.header) {
-                run = Some(extend_dropped_frame_run(run, &frame));
-            } else {
-                result.extend(run.take().map(|run| run.to_checkpoint()));
-                result.push(frame);
-            }
-        }
-        result.extend(run.map(|run| run.to_checkpoint()));
-        result
+        })
     }
 }
 

@@ -4,16 +4,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_shard::{LogReader, ReadError, ReplicaMessage, ShardHandle};
-use meridian_storage::Frame;
+use meridian_metadata::CatalogHandle;
+use meridian_metadata::catalog::Catalog;
+use meridian_shard::{LogReader, ReadError, ReplicaMessage, ShardHandle, replace_with_checkpoints};
 use meridian_storage::index::LaneDeletion;
-use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
+use meridian_storage::{Frame, FrameHeader};
+use meridian_types::{LeaderEpoch, NodeId, RegionId, Seq, ShardId};
 use meridian_wire::v1;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use crate::convert::replica_message_to_wire;
 use crate::peer_connection::PeerConnection;
+use crate::tier_coverage::tiered_ranges;
 
 /// Maximum frame bytes per message, unless a single frame is larger.
 const MAX_FRAME_BYTES_PER_MESSAGE: usize = 256 * 1024;
@@ -53,6 +56,9 @@ impl FollowerFeeds {
 pub(crate) struct FollowerFeed {
     pub shard: ShardHandle,
     pub reader: LogReader,
+    /// `None` while the node is starting.
+    pub catalog: Option<CatalogHandle>,
+    pub region: RegionId,
     pub connection: Arc<PeerConnection>,
     pub epoch: LeaderEpoch,
     /// The last frame that the follower has or has been sent.
@@ -99,6 +105,7 @@ impl FollowerFeed {
                         return;
                     }
                 }
+                let frames = self.replace_evicted_frames(frames, committed_seq);
                 match frames.last() {
                     Some(last_frame) => {
                         self.last_sent_seq = last_frame.header.last_seq();
@@ -132,6 +139,22 @@ impl FollowerFeed {
         }
     }
 
+    /// Replaces evicted frames with checkpoints, as volume compaction will. Other deleted frames are sent in full, because
+    /// the follower applies its own retention.
+    fn replace_evicted_frames(&self, frames: Vec<Frame>, committed_seq: Seq) -> Vec<Frame> {
+        let is_deleted =
+            |header: &FrameHeader| header.seq <= committed_seq && self.reader.deletion_of(header).is_some();
+        match &self.catalog {
+            Some(catalog) if frames.iter().any(|frame| is_deleted(&frame.header)) => {
+                let catalog = catalog.state();
+                replace_with_checkpoints(frames, |header| {
+                    is_deleted(header) && is_tiered(&catalog, self.region, header)
+                })
+            }
+            _ => frames,
+        }
+    }
+
     async fn read_next_frames(&self) -> Result<Vec<Frame>, ReadError> {
         let (shard, from_seq) = (self.shard.id, self.last_sent_seq.next());
         if let Some(frames) = self.reader.cached_log_frames(shard, from_seq, MAX_FRAME_BYTES_PER_MESSAGE) {
@@ -143,5 +166,36 @@ impl FollowerFeed {
         })
         .await
         .unwrap_or(Ok(Vec::new()))
+    }
+}
+
+/// Whether the region's bucket has all of a frame's events. A rolled-back origin reuses offsets for newer events.
+fn is_tiered(catalog: &Catalog, region: RegionId, header: &FrameHeader) -> bool {
+    catalog.tiers().lane(header.lane(), region).is_some_and(|tier| header.event_hlc() <= tier.last_hlc)
+        && tiered_ranges(catalog, header.lane(), region)
+            .iter()
+            .any(|range| range.start <= header.base_offset && header.next_offset() <= range.end)
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::Hlc;
+
+    use super::*;
+    use crate::divergence::tests::history;
+    use crate::tests_support::{build_tiered_catalog, upload};
+
+    #[test]
+    fn only_frames_in_the_regions_own_bucket_count_as_tiered() {
+        let mut catalog = build_tiered_catalog();
+        upload(&mut catalog, 1, 2..5);
+        let tiered_offsets = |region, hlc| -> Vec<u64> {
+            let headers = history(12).into_iter().map(|frame| FrameHeader { hlc, ..frame.header });
+            let tiered = headers.filter(|header| is_tiered(&catalog, RegionId(region), header));
+            tiered.map(|header| header.base_offset.0).collect()
+        };
+        assert_eq!(tiered_offsets(1, Hlc::ZERO), [2, 3, 4]);
+        assert!(tiered_offsets(2, Hlc::ZERO).is_empty());
+        assert!(tiered_offsets(1, Hlc(1)).is_empty(), "these events are newer than the uploaded ones");
     }
 }

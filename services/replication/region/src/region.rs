@@ -722,7 +722,15 @@ impl PeerTransport for ReplicaMessageSender {
         if let (Some(connection), Some(handle)) = (inner.connection(target_node), host.get(shard)) {
             inner.follower_feeds.start(
                 target_node,
-                FollowerFeed { shard: handle, reader: host.reader(), connection, epoch, last_sent_seq },
+                FollowerFeed {
+                    shard: handle,
+                    reader: host.reader(),
+                    catalog: inner.cluster.get().map(|cluster| cluster.catalog.clone()),
+                    region: host.local_origin().region,
+                    connection,
+                    epoch,
+                    last_sent_seq,
+                },
             );
         }
     }

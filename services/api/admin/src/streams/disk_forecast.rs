@@ -16,7 +16,7 @@ const MIN_HISTORY_FOR_FORECAST_MS: u64 = 60_000;
 /// How far ahead the forecast looks for streams with unlimited retention.
 const FORECAST_HORIZON_MS: u64 = 365 * 24 * 3_600_000;
 
-/// A stream's current size and age, with its retention limits.
+/// A stream's current size and age without its evicted events, and its retention limits.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StreamSizeAndRetention {
     /// Bytes stored on one node.
@@ -30,29 +30,15 @@ pub(super) struct StreamSizeAndRetention {
 }
 
 impl StreamSizeAndRetention {
-    /// Leaves out what the `current` local retention has evicted, and adds the limits of the `proposed` one.
-    pub fn on_disk(self, current: TieringPolicy, proposed: TieringPolicy, lane_count: u64) -> Self {
-        let [(age_ms, bytes), (max_age_ms, max_bytes)] = [current, proposed].map(|policy| {
-            (
-                policy.max_local_age.and_then(|age| u64::try_from(age.as_millis()).ok()),
-                policy.max_local_bytes_per_lane.map(|bytes| bytes.saturating_mul(lane_count)),
-            )
-        });
-        let lower = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
-        let mut local = Self {
-            max_age_ms: lower(self.max_age_ms, max_age_ms),
-            max_bytes: lower(self.max_bytes, max_bytes),
+    /// Adds the limits of a local retention.
+    pub fn with_local_retention(self, policy: TieringPolicy, lane_count: u64) -> Self {
+        let max_age_ms = policy.max_local_age.and_then(|age| u64::try_from(age.as_millis()).ok());
+        let max_bytes = policy.max_local_bytes_per_lane.map(|bytes| bytes.saturating_mul(lane_count));
+        Self {
+            max_age_ms: self.max_age_ms.into_iter().chain(max_age_ms).min(),
+            max_bytes: self.max_bytes.into_iter().chain(max_bytes).min(),
             ..self
-        };
-        let local_age_ms = lower(age_ms, bytes.and_then(|bytes| self.estimate_growth_time_ms(bytes)));
-        let local_age_ms = local_age_ms.unwrap_or(u64::MAX).max(MIN_HISTORY_FOR_FORECAST_MS);
-        if local_age_ms < self.oldest_event_age_ms {
-            let bytes = u128::from(self.bytes_per_node) * u128::from(local_age_ms)
-                / u128::from(self.oldest_event_age_ms);
-            (local.bytes_per_node, local.oldest_event_age_ms) =
-                (u64::try_from(bytes).unwrap_or(u64::MAX), local_age_ms);
         }
-        local
     }
 
     /// Estimates how long the stream takes to grow by `bytes`. Returns `None` if its rate is unknown.
@@ -144,7 +130,12 @@ mod tests {
             ..TieringPolicy::default()
         };
         let days_until_full = |proposed_days| {
-            let usage = usage_with_limits(None, None).on_disk(local(Some(1)), local(proposed_days), 1);
+            let usage = StreamSizeAndRetention {
+                bytes_per_node: GIB,
+                oldest_event_age_ms: DAY_MS,
+                ..Default::default()
+            };
+            let usage = usage.with_local_retention(local(proposed_days), 1);
             usage.ms_until_disk_full(&disk(5, None)).map(|ms| ms / DAY_MS)
         };
         assert_eq!([Some(1), Some(5), Some(7), None].map(days_until_full), [None, None, Some(5), Some(5)]);

@@ -261,8 +261,7 @@ impl Admin {
         let (state, now) = (self.catalog().state(), self.clock().now());
         let region = self.shard_host().local_origin().region;
         let policy = state.retention_policy(row.id, region);
-        let tiering = state.tiering_policy(row.id, region).unwrap_or_default();
-        let mut proposed_tiering = tiering;
+        let mut tiering = state.tiering_policy(row.id, region).unwrap_or_default();
         let (retention_ms, bytes) =
             (policy.max_age.and_then(|age| u64::try_from(age.as_millis()).ok()), policy.max_bytes_per_lane);
         let trim_cursor = policy.trim_cursor.clone().unwrap_or_else(|| Cursor::start(row.id));
@@ -278,7 +277,7 @@ impl Admin {
             Some(WhatIf::Settings(settings)) => {
                 let settings = parse_settings(Some(settings), &state)?;
                 if state.tiers().store_id(region).is_some() {
-                    proposed_tiering = TieringPolicy::from_labels(&settings.labels).unwrap_or_default();
+                    tiering = TieringPolicy::from_labels(&settings.labels).unwrap_or_default();
                 }
                 let (retention_ms, bytes) = settings.retention_ms_and_bytes_in(&self.local_node().region);
                 bounds = RetentionBounds::new(retention_ms, bytes, bounds.trim_before, now);
@@ -315,19 +314,16 @@ impl Admin {
         let disk_full_at_ms = match age_and_size_limits {
             Some((max_age_ms, max_lane_bytes)) => {
                 let oldest_received_at =
-                    lane_retention.iter().filter_map(|effect| effect.oldest_event_time).min();
+                    lane_retention.iter().filter_map(|effect| effect.oldest_local_event_time).min();
                 let usage = disk_forecast::StreamSizeAndRetention {
-                    bytes_per_node: lane_retention
-                        .iter()
-                        .map(|effect| effect.stored_range.retained_bytes)
-                        .sum(),
+                    bytes_per_node: lane_retention.iter().map(|effect| effect.stored_range.local_bytes).sum(),
                     oldest_event_age_ms: oldest_received_at
                         .map_or(0, |oldest_received_at| now.0.saturating_sub(oldest_received_at.0)),
                     max_age_ms,
                     max_bytes: max_lane_bytes
                         .map(|lane_bytes| lane_bytes.saturating_mul(lane_retention.len() as u64)),
                 };
-                let usage = usage.on_disk(tiering, proposed_tiering, lane_retention.len() as u64);
+                let usage = usage.with_local_retention(tiering, lane_retention.len() as u64);
                 forecast_disk_full_time(self, usage, &row, now).await
             }
             None => None,
@@ -338,6 +334,7 @@ impl Admin {
                  oldest_event_time: oldest_received_at,
                  new_start_offset,
                  newest_dropped_event_time,
+                 ..
              }| {
                 let origin_region = state.region(extent.lane.origin.region);
                 let shard_lagging_regions =
@@ -443,9 +440,16 @@ impl Admin {
             start_in_era_of(stored_range.start_offset, base_offset)
         });
         new_start_offset = new_start_offset.max(start_offset);
+        let first_local_batch = if stored_range.local_start > stored_range.start_offset {
+            let local_range = StoredLaneExtent { start_offset: stored_range.local_start, ..stored_range };
+            self.first_batch_start(local_range).await?
+        } else {
+            first_batch
+        };
         Ok(LaneRetentionEffect {
             stored_range: StoredLaneExtent { start_offset, ..stored_range },
             oldest_event_time: first_batch.map(|(_, received_at)| received_at),
+            oldest_local_event_time: first_local_batch.map(|(_, received_at)| received_at),
             new_start_offset,
             newest_dropped_event_time,
         })
@@ -513,6 +517,8 @@ struct LaneRetentionEffect {
     stored_range: StoredLaneExtent,
     /// Receive time of the oldest stored event.
     oldest_event_time: Option<Timestamp>,
+    /// Receive time of the oldest event that is not evicted.
+    oldest_local_event_time: Option<Timestamp>,
     /// Events before this offset are about to be dropped.
     new_start_offset: Offset,
     /// Receive time of the newest event that is about to be dropped.

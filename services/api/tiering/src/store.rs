@@ -39,6 +39,7 @@ pub(crate) async fn monitor_store(context: &TierContext) {
         gateway
             .region()
             .advertise_tiering_key(result.is_ok().then(|| context.access().master_keys().current_id()));
+        context.access().set_fault(result.as_ref().err().map(ToString::to_string));
         gateway.metrics().tier_store_usable.set(Some(result.is_ok().into()));
         if let Err(error) = result {
             failure_count += 1;

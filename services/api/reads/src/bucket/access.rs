@@ -18,6 +18,7 @@ pub struct TierAccess {
     store: SegmentStore,
     master_keys: MasterKeys,
     is_claim_verified: AtomicBool,
+    fault: Mutex<Option<String>>,
     damaged_streams: Mutex<BTreeMap<StreamId, Seek>>,
     pub(crate) loads: SharedLoads,
     /// The catalog is newer than the volume's losses up to this generation.
@@ -41,6 +42,7 @@ impl TierAccess {
             store: SegmentStore::new(bucket, cache_bytes / 4),
             master_keys,
             is_claim_verified: AtomicBool::new(false),
+            fault: Mutex::default(),
             damaged_streams: Mutex::default(),
             loads: SharedLoads::new(cache_bytes - cache_bytes / 4),
             synced_loss_generation: AtomicU64::new(0),
@@ -73,6 +75,15 @@ impl TierAccess {
     /// Whether the last [`Self::check_claim`] succeeded.
     pub fn is_claim_verified(&self) -> bool {
         self.is_claim_verified.load(Ordering::Relaxed)
+    }
+
+    /// Why the last periodic check of the bucket and the keys failed, if it did.
+    pub fn fault(&self) -> Option<String> {
+        self.fault.lock().clone()
+    }
+
+    pub fn set_fault(&self, fault: Option<String>) {
+        *self.fault.lock() = fault;
     }
 
     /// Decrypts the reference to a row's manifest. Returns `None` if the row has none.

@@ -71,6 +71,7 @@ fn healthy_node(id: u32, region: &str) -> NodeDiagnostics {
         quarantined_frames: 0,
         scrub: None,
         damaged_files: 0,
+        bucket_fault: String::new(),
     };
     let response = GetNodeResponse {
         node: Some(topology_entry.clone()),
@@ -601,8 +602,8 @@ fn reports_missing_buckets_and_tiering_faults() {
     facts.buckets.regions.push(RegionBucket { region, ..RegionBucket::default() });
     assert_eq!(super::tiering::check_tiering(&facts), []);
     facts.buckets.regions[0].tiered_streams = 2;
+    condition_mut(&mut facts, 0).bucket_fault = "a key is missing".into();
     facts.nodes[0].report.as_mut().unwrap().response.metrics = [
-        "meridian_tier_store_usable 0",
         "meridian_tier_failing_streams{stream=\"a\",reason=\"upload\"} 1",
         "meridian_tier_failing_streams{stream=\"a\",reason=\"repair\"} 1",
         "meridian_tier_damaged_objects{stream=\"a\"} 3",
@@ -616,7 +617,7 @@ fn reports_missing_buckets_and_tiering_faults() {
         found,
         [
             (Warning, "no bucket is in use, so the disks hold all events of 2 tiered streams"),
-            (Problem, "the bucket is unusable"),
+            (Problem, "the bucket is unusable: a key is missing"),
             (Problem, "objects are lost or damaged for 1 stream"),
             (Warning, "tiering fails for 1 stream")
         ]

@@ -98,8 +98,15 @@ fn check_node(report: &NodeReport, region_has_bucket: bool) -> Vec<Finding> {
             message,
             "Copy [tiering] and the key file from another node of the region",
         ));
-    } else if gauge_values(metrics, "meridian_tier_store_usable").any(|(_, value)| value == 0) {
-        findings.push(fault(Problem, "the bucket is unusable", "The node's log gives the cause"));
+    } else if let Some(condition) = &report.response.condition
+        && !condition.bucket_fault.is_empty()
+    {
+        let message = format!("the bucket is unusable: {}", condition.bucket_fault);
+        findings.push(fault(
+            Problem,
+            message,
+            "Correct the cause. Restart the node if you change node.toml or the key file",
+        ));
     }
     for (gauge, limit, verdict, meaning) in STREAM_GAUGES {
         let series = gauge_values(metrics, gauge).filter(|(_, value)| *value > limit);

@@ -42,6 +42,7 @@ pub(crate) async fn describe_node(
                 interval_ms: u64::try_from(status.interval.as_millis()).unwrap_or(u64::MAX),
             }),
             damaged_files: quarantine.damaged_file_count(),
+            bucket_fault: admin.reads().tier().and_then(|tier| tier.fault()).unwrap_or_default(),
             // Read the clock last, just before the response is sent.
             answered_at_ms: admin.clock().now().0,
             ..node_condition

@@ -84,6 +84,7 @@ class Cluster:
         for node in self.nodes:
             self.membership += f'[[cluster.nodes]]\nid = {node.id}\nregion = "{node.region}"\n'
             self.membership += f'peer = "{node.peer}"\nclient = "{node.endpoint}"\n'
+            node.key_file.touch(0o600)
             node.key_file.write_text(new_master_key())
         self.set_key_id("first")
 

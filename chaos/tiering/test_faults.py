@@ -140,6 +140,7 @@ class Faults(Scenario):
         node.key_file.unlink()
         self.assertNotEqual(node.start().wait(STEP_TIMEOUT), 0)
         node.wait_for_log("cannot read tiering.key_file")
+        node.key_file.touch(0o600)
         node.key_file.write_text(new_key)
         self.assert_outage(node, stream, "lacks master key")
         # Rotate the key properly.

@@ -40,6 +40,7 @@ class Lifecycle(Scenario):
 
     def add_region(self, name, options=""):
         node = Node(self.cluster.folder, len(self.cluster.nodes) + 1, name)
+        node.key_file.touch(0o600)
         node.key_file.write_text(new_master_key())
         self.cluster.nodes.append(node)
         self.cluster.format(node, f'advertise_peer = "{node.peer}"\nadvertise_client = "{node.endpoint}"')

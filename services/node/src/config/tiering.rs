@@ -40,11 +40,11 @@ pub struct TieringSection {
     /// The S3 region of the bucket. Defaults to `AWS_REGION`, and then to `us-east-1`.
     #[schemars(example = "us-east-2")]
     pub region: Option<String>,
-    /// Target size of an uploaded segment, from 4KiB to 256MiB.
+    /// Target size of an uploaded segment, from 4KiB to 256MiB. A memory limit can lower the default.
     pub segment_bytes: ByteSize,
     /// How long events may wait for a segment to fill before they are uploaded.
     pub upload_within: ConfigDuration,
-    /// Memory for caching manifests, indexes and events read from the bucket.
+    /// Memory for caching manifests, indexes and events read from the bucket. A memory limit can lower the default.
     pub cache_bytes: ByteSize,
     /// Deadline of one request to the bucket, including retries. It must be long enough to upload a segment.
     pub request_timeout: ConfigDuration,
@@ -131,7 +131,7 @@ impl NodeConfig {
     }
 
     /// Checks the master keys and the bucket's credentials, without sending a request. Fails if the key file is
-    /// invalid. Other faults are returned as warnings, because the configuration may be for another machine.
+    /// invalid or exposed. Other faults are warnings, because the configuration may be for another machine.
     pub fn check_tiering_files(&self) -> Result<Vec<String>, KeyError> {
         let key_warning = match self.load_master_keys() {
             Err(error @ KeyError::Unreadable { .. }) => Some(error.to_string()),
@@ -145,6 +145,8 @@ impl NodeConfig {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt as _;
     use std::path::Path;
 
     use super::*;
@@ -185,7 +187,13 @@ mod tests {
         std::fs::create_dir(dir.path().join("bucket")).unwrap();
         std::fs::write(dir.path().join("key"), "password").unwrap();
         assert_eq!(config.check_tiering_files(), Err(KeyError::InvalidLine(1)));
+        std::fs::write(dir.path().join("key"), [0x80; 32]).unwrap();
+        assert_eq!(config.check_tiering_files(), Err(KeyError::NotText));
         std::fs::write(dir.path().join("key"), MasterKeys::generate_file_text()).unwrap();
+        let set_mode = |mode| std::fs::set_permissions(dir.path().join("key"), Permissions::from_mode(mode));
+        set_mode(0o644).unwrap();
+        assert!(matches!(config.check_tiering_files(), Err(KeyError::Exposed { mode: 0o644, .. })));
+        set_mode(0o600).unwrap();
         assert_eq!(config.check_tiering_files(), Ok(Vec::new()));
     }
 }

@@ -34,7 +34,13 @@ fn enable_tiering(config: &mut NodeConfig) {
     if config.node.region.to_string() != "ap" {
         let key_file = bucket_dir(config).with_extension("key");
         std::fs::create_dir_all(bucket_dir(config)).unwrap();
-        std::fs::write(&key_file, MasterKeys::generate_file_text()).unwrap();
+        let key = MasterKeys::generate_file_text();
+        meridian_files::replace_file_atomically(
+            &key_file,
+            key.as_bytes(),
+            meridian_files::FileReadAccess::Owner,
+        )
+        .unwrap();
         config.tiering.url = Some(bucket_dir(config).display().to_string());
         config.tiering.key_file = Some(key_file);
         config.tiering.upload_within = ConfigDuration::from_millis(100);

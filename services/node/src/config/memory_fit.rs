@@ -6,7 +6,7 @@
 use meridian_gateway::gateway::budgets::InternalMemoryLimits;
 
 use super::memory::DEFAULT_MAX_CACHED_PRODUCERS;
-use super::{ByteSize, ClusterSize, LimitsSection, NodeConfig};
+use super::{ByteSize, ClusterSize, LimitsSection, NodeConfig, TieringSection};
 
 /// The least memory with which a lightly loaded node runs.
 pub const MIN_NODE_MEMORY: ByteSize = ByteSize::from_mib(256);
@@ -73,12 +73,25 @@ impl NonConfigurableLimits {
 
 /// A limit whose default depends on the available memory.
 #[derive(Debug)]
-struct ScalableLimit {
-    /// The key in `[limits]`.
+struct ScalableLimit<Section = LimitsSection> {
+    /// The key within its section.
     key: &'static str,
     minimum: u64,
-    get: fn(&LimitsSection) -> u64,
-    set: fn(&mut LimitsSection, u64),
+    get: fn(&Section) -> u64,
+    set: fn(&mut Section, u64),
+}
+
+impl<Section: Default> ScalableLimit<Section> {
+    fn scale_down(&self, section: &mut Section, steps: u64) {
+        let (default, current) = ((self.get)(&Section::default()), (self.get)(section));
+        (self.set)(section, scale_down_limit(steps, default, self.minimum, current));
+    }
+
+    fn describe_if_lowered(&self, section: &Section) -> Option<String> {
+        let (key, value) = (self.key, (self.get)(section));
+        let text = if key.contains("bytes") { ByteSize(value).to_string() } else { value.to_string() };
+        (value < (self.get)(&Section::default())).then(|| format!("{key} = {text}"))
+    }
 }
 
 macro_rules! scalable_limit {
@@ -115,11 +128,19 @@ static SCALABLE_LIMITS: [ScalableLimit; 11] = [
     scalable_limit!(size index_memory_bytes, 16 << 20),
 ];
 
+static SCALABLE_TIERING_LIMITS: [ScalableLimit<TieringSection>; 2] = [
+    scalable_limit!(size cache_bytes, MIN_BYTES_IN_FLIGHT_LIMIT),
+    scalable_limit!(size segment_bytes, 2 << 20),
+];
+
 /// The limits that `node.toml` leaves to their defaults. Empty in a configuration that was not parsed from a file.
 ///
 /// `PartialEq` always returns true, so that two configurations are equal whether a value was explicit or a default.
 #[derive(Clone, Debug, Default)]
-pub struct ScalableLimits(Vec<&'static ScalableLimit>);
+pub struct ScalableLimits {
+    limits: Vec<&'static ScalableLimit>,
+    tiering: Vec<&'static ScalableLimit<TieringSection>>,
+}
 
 impl PartialEq for ScalableLimits {
     fn eq(&self, _: &Self) -> bool {
@@ -131,13 +152,21 @@ impl Eq for ScalableLimits {}
 
 impl ScalableLimits {
     pub(super) fn not_set_in(raw_toml: &toml::Table) -> Self {
-        let is_set = |key: &str| raw_toml.get("limits").is_some_and(|limits| limits.get(key).is_some());
-        Self(SCALABLE_LIMITS.iter().filter(|limit| !is_set(limit.key)).collect())
+        let is_set =
+            |section: &str, key: &str| raw_toml.get(section).is_some_and(|table| table.get(key).is_some());
+        let has_bucket = is_set("tiering", "url");
+        Self {
+            limits: SCALABLE_LIMITS.iter().filter(|limit| !is_set("limits", limit.key)).collect(),
+            tiering: SCALABLE_TIERING_LIMITS
+                .iter()
+                .filter(|limit| has_bucket && !is_set("tiering", limit.key))
+                .collect(),
+        }
     }
 
     /// Keeps `link_credit_bytes` at its current value from now on, because connections were sized with it.
     pub(crate) fn exclude_link_credit(&mut self) {
-        self.0.retain(|limit| limit.key != "link_credit_bytes");
+        self.limits.retain(|limit| limit.key != "link_credit_bytes");
     }
 }
 
@@ -145,12 +174,9 @@ impl LimitsSection {
     /// Returns a copy in which each scalable limit is at most `steps / LIMIT_SCALING_STEPS` of its default, but not
     /// below its minimum.
     fn scaled_down(&self, steps: u64) -> Self {
-        let (defaults, mut scaled) = (Self::default(), self.clone());
-        for limit in &self.scalable.0 {
-            (limit.set)(
-                &mut scaled,
-                scale_down_limit(steps, (limit.get)(&defaults), limit.minimum, (limit.get)(self)),
-            );
+        let mut scaled = self.clone();
+        for limit in &self.scalable.limits {
+            limit.scale_down(&mut scaled, steps);
         }
         scaled.internal = self.internal.scaled_down(steps);
         // Each subscription is also a request, so keep the request limit high enough for an explicitly set
@@ -160,18 +186,10 @@ impl LimitsSection {
     }
 
     /// Lists the limits that were lowered, as `key = value`.
-    pub(crate) fn describe_lowered_defaults(&self) -> Vec<String> {
-        let defaults = Self::default();
-        let lowered = self.scalable.0.iter().filter(|limit| (limit.get)(self) < (limit.get)(&defaults));
-        let describe = |limit: &&ScalableLimit| {
-            let (key, value) = (limit.key, (limit.get)(self));
-            if key.contains("bytes") {
-                format!("{key} = {}", ByteSize(value))
-            } else {
-                format!("{key} = {value}")
-            }
-        };
-        lowered.map(describe).collect()
+    pub(crate) fn describe_lowered_defaults(&self, tiering: &TieringSection) -> Vec<String> {
+        let limits = self.scalable.limits.iter().filter_map(|limit| limit.describe_if_lowered(self));
+        let tiering = self.scalable.tiering.iter().filter_map(|limit| limit.describe_if_lowered(tiering));
+        limits.chain(tiering.map(|text| format!("tiering.{text}"))).collect()
     }
 }
 
@@ -196,6 +214,9 @@ impl NodeConfig {
             (self.limits.clone(), ByteSize(memory.0 / 100 * (100 - MEMORY_HEADROOM_PERCENT)));
         for steps in (0..LIMIT_SCALING_STEPS).rev() {
             self.limits = limits.scaled_down(steps);
+            for limit in &limits.scalable.tiering {
+                limit.scale_down(&mut self.tiering, steps);
+            }
             if self.memory_upper_bound_for(size) <= target {
                 return;
             }
@@ -234,7 +255,7 @@ mod tests {
     fn keeps_defaults_if_they_fit() {
         let limits = fit("", 8192, THREE_REGIONS).limits;
         assert_eq!(limits, LimitsSection::default());
-        assert_eq!(limits.describe_lowered_defaults(), Vec::<String>::new());
+        assert_eq!(limits.describe_lowered_defaults(&TieringSection::default()), Vec::<String>::new());
     }
 
     #[test]
@@ -262,7 +283,7 @@ mod tests {
             assert_eq!((limit.get)(&limits), limit.minimum, "{}", limit.key);
         }
         assert_eq!(limits.internal, NonConfigurableLimits::MIN);
-        let lowered = limits.describe_lowered_defaults().join(", ");
+        let lowered = limits.describe_lowered_defaults(&TieringSection::default()).join(", ");
         assert!(lowered.contains("connections = 64, ") && lowered.contains("tail_bytes = 4MiB"), "{lowered}");
     }
 
@@ -305,5 +326,18 @@ mod tests {
         let message = parse_with_limits("memory = '255MiB'").unwrap_err();
         assert!(message.contains("limits.memory: 255MiB is too small; the minimum is 256MiB"), "{message}");
         assert_eq!(parse_with_limits("memory = '268435456'").unwrap().limits.memory, Some(MIN_NODE_MEMORY));
+    }
+
+    #[test]
+    fn lowers_the_defaults_of_tiered_storage() {
+        let sizes_mib = |settings: &str, memory_mib| {
+            let config =
+                fit(&format!("[tiering]\nurl = 'b'\nkey_file = 'k'\n{settings}"), memory_mib, ONE_REGION);
+            let fits = config.memory_upper_bound_for(ONE_REGION) <= ByteSize::from_mib(memory_mib);
+            (config.tiering.cache_bytes.0 >> 20, config.tiering.segment_bytes.0 >> 20, fits)
+        };
+        assert_eq!(sizes_mib("", 8192), (64, 16, true));
+        assert_eq!(sizes_mib("", 1200), (16, 2, true));
+        assert_eq!(sizes_mib("segment_bytes = '16MiB'", 1200), (16, 16, false));
     }
 }

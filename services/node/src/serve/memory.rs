@@ -39,7 +39,9 @@ pub(super) fn fit_memory_limits_to_current_cluster(config: &mut NodeConfig, cata
     let scalable = config.limits.scalable.clone();
     config.limits.scalable.exclude_link_credit();
     config.fit_limits_to_memory(memory, cluster_size(config, catalog));
-    let lowered = LimitsSection { scalable, ..config.limits.clone() }.describe_lowered_defaults().join(", ");
+    let lowered = LimitsSection { scalable, ..config.limits.clone() }
+        .describe_lowered_defaults(&config.tiering)
+        .join(", ");
     if !lowered.is_empty() {
         tracing::info!(%memory, "lowered the default limits to suit the memory limit: {lowered}");
     }

@@ -56,10 +56,14 @@ pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::S
     }
 }
 
+const OPT_IN_WITHOUT_POLICY_WARNING: &str = "meridian.log-compaction=on has no effect, because the cleanup policy \
+     does not include `compact`; change the policy, or turn log compaction off";
+
 fn compaction_status(catalog: &Catalog, row: &StreamRow) -> Option<v1::LogCompactionStatus> {
     let (labels, horizon) = (&row.settings.labels, catalog.compaction_horizon(row.id));
     let has_compact_policy = CleanupPolicy::effective(labels, false).compact;
-    if !has_compact_policy && horizon.is_none() {
+    let has_idle_opt_in = !has_compact_policy && LogCompaction::get(labels) == Some(LogCompaction(true));
+    if !has_compact_policy && !has_idle_opt_in && horizon.is_none() {
         return None;
     }
     let state = if catalog.compaction_policy(row.id).is_some() {
@@ -75,7 +79,11 @@ fn compaction_status(catalog: &Catalog, row: &StreamRow) -> Option<v1::LogCompac
         state: state.into(),
         generation: horizon.map_or(0, |horizon| horizon.generation),
         horizon_time_ms: horizon.map_or(0, |horizon| horizon.time.0),
-        warnings: if state == CompactionState::Off { Vec::new() } else { CompactionPolicy::warnings(labels) },
+        warnings: match state {
+            CompactionState::Off if has_idle_opt_in => vec![OPT_IN_WITHOUT_POLICY_WARNING.to_owned()],
+            CompactionState::Off => Vec::new(),
+            _ => CompactionPolicy::warnings(labels),
+        },
     })
 }
 

@@ -462,6 +462,10 @@ pub struct LaneOffsets {
     pub retained_bytes: u64,
     /// Whether the end may lie past the cut of a planned move, at offsets that the new home reuses.
     pub is_end_provisional: bool,
+    /// Earlier events are only in the bucket. 0 if the bucket has none.
+    pub local_start: Offset,
+    /// The offset after the last uploaded event, or 0.
+    pub tiered_end: Offset,
 }
 
 /// A request to read part of a lane.

@@ -394,6 +394,8 @@ impl Caller for FakeCaller {
                     stable_offset: log.end_offset,
                     offset_at_time: record_at_time.map(|record| record.offset),
                     is_end_provisional: false,
+                    local_start: Offset::ZERO,
+                    tiered_end: Offset::ZERO,
                     retained_bytes: log.batches.iter().map(|(_, batch)| batch.len() as u64).sum(),
                 }
             })
@@ -517,6 +519,8 @@ mod tests {
                 stable_offset: Offset(3),
                 offset_at_time: Some(Offset(1)),
                 is_end_provisional: false,
+                local_start: Offset::ZERO,
+                tiered_end: Offset::ZERO,
                 retained_bytes
             }
         );

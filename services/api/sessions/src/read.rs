@@ -131,6 +131,10 @@ pub struct LaneExtent {
     pub retained_bytes: u64,
     /// Whether the end may lie past the cut of a planned move, at offsets that the new home reuses.
     pub is_end_provisional: bool,
+    /// Earlier events are only in the bucket. 0 if the bucket has none.
+    pub local_start: Offset,
+    /// The offset after the last uploaded event, or 0.
+    pub tiered_end: Offset,
 }
 
 /// A lane's start offset, last stable offset (as in Kafka) and end offset, or the error from looking them up.
@@ -650,6 +654,7 @@ async fn current_lane_extents(
         MissingOlderEvents::default()
     };
     let home_revision = state.homes().get(stream_row.id).map_or(0, |home| home.revision);
+    let (tiers, region) = (state.tiers(), gateway.reads().shard_host().local_origin().region);
     let resolved_extents = futures::stream::iter(extents).map(
         |(
             lane,
@@ -659,6 +664,7 @@ async fn current_lane_extents(
                 offset_at_time,
                 last_stable_offset,
                 retained_bytes,
+                local_start,
                 fenced_revision,
                 ..
             },
@@ -681,6 +687,7 @@ async fn current_lane_extents(
                     }
                     _ => None,
                 };
+            let tier = tiers.lane(lane, region).filter(|tier| !tier.is_empty());
             Ok::<_, ApiError>(LaneExtent {
                 lane,
                 start_offset,
@@ -689,6 +696,8 @@ async fn current_lane_extents(
                 offset_at_time,
                 retained_bytes,
                 is_end_provisional: fenced_revision > 0 && u64::from(fenced_revision) >= home_revision,
+                local_start: tier.map_or(Offset::ZERO, |_| local_start),
+                tiered_end: tier.map_or(Offset::ZERO, |tier| tier.end),
             })
         },
     );

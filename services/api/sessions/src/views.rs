@@ -321,6 +321,17 @@ async fn view_extents(
         let OffsetBounds { stable, end, .. } = order.bounds(partition, &bounds);
         let start_offset = order.start_offset(partition, &starts).await?.min(end);
         let at_time = if has_time { order.earliest_offset(partition, &candidates).await? } else { None };
+        // Lanes are uploaded and evicted independently, so the lane that is furthest behind sets each boundary.
+        let (mut local_start, mut tiered_end) = (Offset::ZERO, Offset::ZERO);
+        if lanes.iter().any(|stored| stored.tiered_end > stored.start_offset) {
+            let (mut local_starts, mut tiered_ends) = (BTreeMap::new(), BTreeMap::new());
+            for stored in &lanes {
+                local_starts.insert(stored.lane.origin, stored.local_start.max(stored.start_offset));
+                tiered_ends.insert(stored.lane.origin, stored.tiered_end.max(stored.start_offset));
+            }
+            local_start = order.earliest_offset(partition, &local_starts).await?.unwrap_or(end);
+            tiered_end = order.earliest_offset(partition, &tiered_ends).await?.unwrap_or(end);
+        }
         views.push(LaneExtent {
             lane: Lane { origin, ..lanes[0].lane },
             start_offset,
@@ -329,6 +340,8 @@ async fn view_extents(
             offset_at_time: at_time.map(|offset| offset.max(start_offset)).filter(|offset| *offset < end),
             retained_bytes: lanes.iter().map(|stored| stored.retained_bytes).sum(),
             is_end_provisional: lanes.iter().any(|stored| stored.is_end_provisional),
+            local_start,
+            tiered_end,
         });
     }
     Ok(views)

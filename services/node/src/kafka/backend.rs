@@ -319,6 +319,8 @@ impl Caller for AuthenticatedNodeBackend {
                      offset_at_time,
                      retained_bytes,
                      is_end_provisional,
+                     local_start,
+                     tiered_end,
                  }| LaneOffsets {
                     lane,
                     start_offset,
@@ -327,6 +329,8 @@ impl Caller for AuthenticatedNodeBackend {
                     offset_at_time,
                     retained_bytes,
                     is_end_provisional,
+                    local_start,
+                    tiered_end,
                 },
             )
             .collect())

@@ -69,6 +69,8 @@ pub(crate) async fn lane_offsets<C: Caller>(
         offset_at_time: None,
         retained_bytes: 0,
         is_end_provisional: false,
+        local_start: Offset::ZERO,
+        tiered_end: Offset::ZERO,
     }])
 }
 

@@ -182,12 +182,16 @@ async fn find_offset<C: Caller>(
     let found_event = match requested_timestamp {
         LATEST_TIMESTAMP if extent.is_end_provisional => return Err(ResponseError::NotLeaderOrFollower),
         LATEST_TIMESTAMP => return Ok((extent.end_offset.0.cast_signed(), -1)),
-        EARLIEST_TIMESTAMP | EARLIEST_LOCAL_TIMESTAMP => {
-            return Ok((extent.start_offset.0.cast_signed(), -1));
+        EARLIEST_TIMESTAMP => return Ok((extent.start_offset.0.cast_signed(), -1)),
+        EARLIEST_LOCAL_TIMESTAMP => {
+            let start = extent.local_start.min(extent.end_offset).max(extent.start_offset);
+            return Ok((start.0.cast_signed(), -1));
         }
         MAX_TIMESTAMP_SENTINEL => time_lookup::max_timestamp_event(caller, extent).await?,
-        // The boundary between local and tiered events is not reported.
-        LATEST_TIERED_TIMESTAMP => None,
+        LATEST_TIERED_TIMESTAMP => {
+            let end = extent.tiered_end.min(extent.end_offset);
+            return Ok((if end > extent.start_offset { end.0.cast_signed() - 1 } else { -1 }, -1));
+        }
         0.. => time_lookup::first_event_since(caller, extent, requested_timestamp).await?,
         _ => return Err(ResponseError::UnsupportedVersion),
     };
@@ -363,6 +367,8 @@ mod tests {
             offset_at_time: None,
             retained_bytes: 0,
             is_end_provisional: false,
+            local_start: Offset::ZERO,
+            tiered_end: Offset::ZERO,
         }]);
         let query_epoch_end = |epoch, current_epoch| {
             let requested = OffsetForLeaderPartition::default()
@@ -378,5 +384,26 @@ mod tests {
         let result_without_extents =
             leader_epoch_end_offset(&topic, &OffsetForLeaderPartition::default(), &OffsetsByLane::new());
         assert_eq!(result_without_extents, Err(ResponseError::NotLeaderOrFollower));
+    }
+
+    #[tokio::test]
+    async fn lists_the_boundaries_of_the_tiers() {
+        let backend = FakeBackend::default();
+        let (caller, stream) = (backend.caller(), backend.create_stream("orders", 1));
+        let empty = caller.lane_offsets(&stream, None).await.unwrap()[0];
+        for (offsets, expected) in [
+            ([2, 0, 0, 9], [2, -1]),
+            ([2, 4, 7, 9], [4, 6]),
+            ([7, 4, 7, 9], [7, -1]),
+            ([0, 9, 12, 9], [9, 8]),
+        ] {
+            let [start_offset, local_start, tiered_end, end_offset] = offsets.map(Offset);
+            let extent = LaneOffsets { start_offset, end_offset, local_start, tiered_end, ..empty };
+            for (time, offset) in
+                [EARLIEST_LOCAL_TIMESTAMP, LATEST_TIERED_TIMESTAMP].into_iter().zip(expected)
+            {
+                assert_eq!(find_offset(&caller, Ok(extent), time).await, Ok((offset, -1)), "{offsets:?}");
+            }
+        }
     }
 }

@@ -203,6 +203,8 @@ mod tests {
                 offset_at_time: None,
                 retained_bytes: 0,
                 is_end_provisional: false,
+                local_start: Offset::ZERO,
+                tiered_end: Offset::ZERO,
             };
             let found_event = max_timestamp_event(&backend.caller(), extent).await.unwrap();
             assert_eq!(

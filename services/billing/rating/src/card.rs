@@ -39,6 +39,19 @@ pub(crate) struct PricingPeriod {
     pub(crate) prices: [PricesByRegion; Meter::ALL.len()],
 }
 
+impl PricingPeriod {
+    /// Whether the prices of storage also cover tiered storage, as in a card that predates that meter.
+    pub(crate) fn shares_storage_prices(&self) -> bool {
+        self.prices[Meter::TieredStorage as usize].is_empty()
+    }
+
+    pub(crate) fn effective_prices(&self, meter: Meter) -> &PricesByRegion {
+        let is_shared = meter == Meter::TieredStorage && self.shares_storage_prices();
+        let meter = if is_shared { Meter::Storage } else { meter };
+        &self.prices[meter as usize]
+    }
+}
+
 /// A named amount with a date range: a spend commitment or a credit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CommitmentOrCredit {
@@ -89,7 +102,7 @@ impl RateCard {
 
     /// Whether `region` has its own price on `day`, and therefore its own invoice line.
     pub fn has_regional_invoice_line(&self, meter: Meter, region: &str, day: Day) -> bool {
-        self.period(day).is_some_and(|period| has_regional_price(&period.prices[meter as usize], region))
+        self.period(day).is_some_and(|period| has_regional_price(period.effective_prices(meter), region))
     }
 
     /// Whether any period has a price for `meter`.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::calendar::{Day, Month};
-use crate::card::{PricesByRegion, RateCard, has_regional_price};
+use crate::card::{PricesByRegion, PricingPeriod, RateCard, has_regional_price};
 use crate::currency::Currency;
 use crate::exact::UnroundedMoneySum;
 use crate::meter::{Meter, UsageQuantity};
@@ -279,7 +279,7 @@ impl RateCard {
         while run_first_day.month() == month {
             let period = self.period(run_first_day);
             let run_end = period.map_or(run_first_day, |period| period.last_day.min(month.last_day()));
-            let prices = period.map(|period| &period.prices[meter as usize]);
+            let prices = period.map(|period| period.effective_prices(meter));
             match price_runs.last_mut() {
                 Some(run) if run.2 == prices && prices.is_some() => run.1 = run_end,
                 _ => price_runs.push((run_first_day, run_end, prices)),
@@ -287,6 +287,38 @@ impl RateCard {
             run_first_day = run_end.next();
         }
         price_runs
+    }
+
+    /// Places tiered storage after the month's storage while they share prices, so that allowances, tiers and fees apply
+    /// once to their sum. `range` starts on `first_day`, and covers the regions that pass `is_on_line`.
+    fn combine_storage_meters(
+        &self,
+        meter: Meter,
+        usage: &MonthUsage,
+        first_day: Day,
+        is_on_line: impl Fn(&str) -> bool,
+        range: CumulativeUsageRange,
+    ) -> Option<CumulativeUsageRange> {
+        let is_shared = |day| self.period(day).is_some_and(PricingPeriod::shares_storage_prices);
+        let total = |meter: Meter| {
+            usage.usage_by_meter[meter as usize]
+                .iter()
+                .filter(|(region, _)| is_on_line(region))
+                .flat_map(|(_, quantities)| usage.month.days().zip(quantities))
+                .filter(|(day, _)| meter == Meter::Storage || is_shared(*day))
+                .map(|(_, quantity)| *quantity)
+                .try_fold(0, UsageQuantity::checked_add)
+        };
+        let (before, after) = match meter {
+            Meter::Storage => (0, total(Meter::TieredStorage)?),
+            Meter::TieredStorage if is_shared(first_day) => (total(Meter::Storage)?, 0),
+            _ => return Some(range),
+        };
+        Some(CumulativeUsageRange {
+            cumulative_usage_at_start: range.cumulative_usage_at_start.checked_add(before)?,
+            cumulative_usage_at_end: range.cumulative_usage_at_end.checked_add(before)?,
+            month_total: range.month_total.checked_add(before + after)?,
+        })
     }
 
     fn add_meter_charges(
@@ -337,6 +369,10 @@ impl RateCard {
                 .into_iter()
                 .filter(|(_, range)| range.cumulative_usage_at_start < range.cumulative_usage_at_end)
             {
+                let is_on_line = |name: &str| has_regional_price(prices, name).then_some(name) == region;
+                let range = self
+                    .combine_storage_meters(meter, usage, first_day, is_on_line, range)
+                    .ok_or(PricingError::AmountTooLarge(month))?;
                 let region = region.map(str::to_owned);
                 let (unit, amount, pricing_steps) = match prices.get(&region) {
                     None => (PricingUnit::default_for(meter), Amount::ZERO, vec!["no price".to_owned()]),

@@ -1,6 +1,6 @@
 //! Rating examples whose amounts are calculated by hand in the comments.
 
-use meridian_rating::Meter::{Egress, Ingress, Requests, Storage};
+use meridian_rating::Meter::{Egress, Ingress, Requests, Storage, TieredStorage};
 use meridian_rating::{BillingCarryOver, BillingTerms, ChargeItem, MonthUsage, PricingError};
 
 use crate::support::{
@@ -133,6 +133,29 @@ fn usage_accumulates_across_mid_month_price_change() {
     // Two packages of 50 requests start in the first pricing period, and the third starts in the second period.
     let package_price_toml = |price| format!("model = \"package\"\nsize = 50\nprice = {price}");
     assert_eq!(rate_both_periods(&package_price_toml(5), &package_price_toml(7)), [1_000, 700]);
+}
+
+#[test]
+fn tiering_keeps_the_total_unless_it_has_its_own_price() {
+    let tiers = "tiers = [{ up_to = 5, price = 3, flat = 7 }, { price = 2, flat = 1 }]";
+    let header = |meter: &str| format!("[[period.price]]\nmeter = '{meter}'\nunit = 'GiB-day'");
+    for price in [
+        "price = 3\nfree = 2".to_owned(),
+        "price = 3\nfree = 2\nregion = 'us'".to_owned(),
+        "model = 'package'\nsize = 20\nprice = 3".to_owned(),
+        format!("model = 'graduated'\n{tiers}"),
+        format!("model = 'volume'\n{tiers}"),
+    ] {
+        let card = format!("{}\n{}\n{price}\n", card_toml_with_price("price = 1"), header("storage"));
+        let total = |card: &str, local: u128, tiered: u128| {
+            let usage = [(Storage, "eu", 1), (Storage, "us", local), (TieredStorage, "us", tiered)]
+                .map(|(meter, region, gib_days)| (meter, region, "05", gib_days * GIB * 86_400));
+            total_amount(&rate_usage(&parse_card(card), "2026-01", &usage)).0
+        };
+        assert_eq!(total(&card, 3, 6), total(&card, 9, 0), "{price}");
+        let free_tier_card = format!("{card}{}\nprice = 0", header("tiered_storage"));
+        assert_eq!(total(&free_tier_card, 3, 6), total(&card, 3, 0), "{price}");
+    }
 }
 
 #[test]

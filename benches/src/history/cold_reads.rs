@@ -5,16 +5,16 @@ use std::time::Duration;
 use meridian_sdk::types::Partition;
 use meridian_sdk::types::settings::{LocalRetention, Setting as _};
 use meridian_sdk::v1::KeptLane;
-use meridian_sdk::{Event, PublisherOptions};
+use meridian_sdk::{Client, ClientOptions, Event, PublisherOptions};
 use tokio::time::sleep;
 
-use super::store::SeaweedStore;
+use super::store::{CONCURRENT_DOWNLOADS, LINK_DESCRIPTION, LOW_PRIORITY_RUNTIME, SeaweedStore};
 use super::{
     BYTES_PER_MIB, SMALL_VALUE_BYTES, STREAM, ratio, restart_node, start_node, stream_settings, time_read,
     wait_for,
 };
 use crate::cluster::Cluster;
-use crate::error::BenchError;
+use crate::error::{BenchError, wrap_io_error};
 use crate::figures::{BenchMeasurement, WorkloadScale};
 use crate::latency::Latencies;
 use crate::measure::BenchRunner;
@@ -22,11 +22,13 @@ use crate::meridian::MeridianCluster;
 use crate::pace::EventGenerator;
 use crate::plan::{BenchTimings, PublishLoad, TargetBound, VALUE_BYTES};
 
-const COLD_GIB: f64 = 2.0;
+const COLD_GIB: f64 = 1.0;
+/// The default cache size. It scales with the stream, which is read repeatedly and must not fit.
+const CACHE_GIB: f64 = 1.0 / 16.0;
 const LIVE_STREAM: &str = "live";
 const PUBLISHED_EVENTS_PER_SEC: u64 = 2_000;
 /// Whether each turn has a cold reader. In this order, a steady drift affects both sides equally.
-const TURNS: [bool; 4] = [false, true, true, false];
+const TURNS: [bool; 8] = [false, true, true, false, true, false, false, true];
 const PARTITIONS: u32 = 200;
 const EVENTS_PER_PARTITION: u64 = 2_000;
 /// Several retention checks.
@@ -37,67 +39,79 @@ pub async fn measure_rate_and_latency(
     bench: &BenchRunner<'_>,
     scale: WorkloadScale,
 ) -> Result<Vec<BenchMeasurement>, BenchError> {
-    let store = SeaweedStore::start(bench.cluster_dir.join("store")).await?;
+    let mut store = SeaweedStore::start(bench.cluster_dir.join("store")).await?;
+    let link = store.start_link().map_err(wrap_io_error("start the link to the store"))?;
     let events = (scale.scale_gib_to_bytes(COLD_GIB) / VALUE_BYTES as u64).max(1000);
-    // The stream must not fit into the cache, because it is read repeatedly.
-    let settings = format!("{}cache_bytes = '{}B'\n", store.node_settings(), events * VALUE_BYTES as u64 / 8);
-    let mut cluster = Cluster::Meridian(start_node(bench, &settings).await?);
+    let mut cluster = Cluster::Meridian(start_node(bench, &store.node_settings(store.address)).await?);
     for stream in [STREAM, LIVE_STREAM] {
         cluster.create_stream(stream).await?;
     }
     bench.fill_stream(&cluster, STREAM, events).await?;
-    let stored_bytes =
-        Box::pin(evict(bench, cluster.as_meridian()?)).await?.iter().map(|lane| lane.bytes).sum();
-    bench.wait_until_idle(&cluster).await?;
-    let store_rate = store.best_download_rate().await?;
-    let (seconds, _) = read_cold(cluster.as_meridian()?, None, events, stored_bytes).await?;
+    let stored_bytes: u64 =
+        Box::pin(evict(cluster.as_meridian()?)).await?.iter().map(|lane| lane.bytes).sum();
+    let mut figures = Vec::new();
+    for (network, address) in [("loopback", store.address), (LINK_DESCRIPTION, link)] {
+        let cache_bytes = scale.scale_gib_to_bytes(CACHE_GIB);
+        cluster.as_meridian()?.first_node().spec.extra_config_toml =
+            format!("{}cache_bytes = '{cache_bytes}B'\n", store.node_settings(address));
+        // Both sides count their best attempt.
+        let (mut cold_rate, mut store_rate) = (0.0_f64, 0.0_f64);
+        for concurrency in CONCURRENT_DOWNLOADS {
+            Box::pin(restart_node(bench, cluster.as_meridian()?)).await?;
+            bench.wait_until_idle(&cluster).await?;
+            store_rate = store_rate.max(Box::pin(store.download_rate(address, concurrency)).await?);
+            let (seconds, _) =
+                Box::pin(read_cold(cluster.as_meridian()?, None, events, stored_bytes)).await?;
+            cold_rate = cold_rate.max(stored_bytes as f64 / seconds);
+        }
+        let label = format!("a cold read, compared with downloading its objects ({network})");
+        let rates = [cold_rate, store_rate].map(|rate| rate / BYTES_PER_MIB);
+        figures.push(ratio(&label, rates, "MiB/s", TargetBound::AtLeast(0.7)));
+        let label = format!("p99 of an acknowledgement during a cold read ({network})");
+        let latencies = Box::pin(measure_publish_p99(bench, scale, &mut cluster, events)).await?;
+        figures.push(ratio(&label, latencies, "ms", TargetBound::AtMost(1.2)));
+    }
+    cluster.shutdown().await?;
+    store.shutdown().await?;
+    Ok(figures)
+}
 
-    let client = cluster.as_meridian()?.regions()[0].client.clone();
+/// Returns the milliseconds with and without a cold reader.
+async fn measure_publish_p99(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+    cluster: &mut Cluster,
+    events: u64,
+) -> Result<[f64; 2], BenchError> {
+    let endpoint = cluster.as_meridian()?.regions()[0].endpoint.clone();
     let load = PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(PUBLISHED_EVENTS_PER_SEC) };
-    let timings = BenchTimings { measured_period: scale.scaled_duration(10.0), ..bench.timings };
+    let timings = BenchTimings { measured_period: scale.scaled_duration(4.0), ..BenchTimings::STANDARD };
     let (mut with_reader, mut alone) = (Latencies::new(), Latencies::new());
     for has_reader in TURNS {
-        // The reader has its own task, so that it does not delay the publisher.
         let mut readers = tokio::task::JoinSet::new();
         if has_reader {
-            let client = client.clone();
-            readers.spawn(async move {
-                loop {
-                    if let Err(error) = time_read(&client, None, events).await {
-                        return error;
-                    }
-                }
-            });
+            readers.spawn_on(read_repeatedly(endpoint.clone(), events), LOW_PRIORITY_RUNTIME.handle());
         }
-        let published = bench.send_load(&cluster, LIVE_STREAM, load, timings).await?;
-        if let Some(error) = readers.try_join_next() {
-            return Err(error?);
+        let published = bench.send_load(cluster, LIVE_STREAM, load, timings).await?;
+        if let Some(result) = readers.try_join_next() {
+            result??;
         }
         let latencies = if has_reader { &mut with_reader } else { &mut alone };
         latencies.merge(&published.ack_latency);
     }
-    cluster.shutdown().await?;
-    store.shutdown().await?;
-
     let p99_ms = |latencies: Latencies| match latencies.quantiles() {
         Some(quantiles) => Ok(quantiles.p99_micros as f64 / 1000.0),
         None => Err(BenchError::other("nothing was acknowledged")),
     };
-    let rates = [stored_bytes as f64 / seconds, store_rate].map(|rate| rate / BYTES_PER_MIB);
-    Ok(vec![
-        ratio(
-            "a cold read, compared with downloading its objects",
-            rates,
-            "MiB/s",
-            TargetBound::AtLeast(0.7),
-        ),
-        ratio(
-            "p99 of an acknowledgement during a cold read",
-            [p99_ms(with_reader)?, p99_ms(alone)?],
-            "ms",
-            TargetBound::AtMost(1.2),
-        ),
-    ])
+    Ok([p99_ms(with_reader)?, p99_ms(alone)?])
+}
+
+/// Has its own connection, so that its events do not queue ahead of the publisher's acknowledgements.
+async fn read_repeatedly(endpoint: String, events: u64) -> Result<(), BenchError> {
+    let client = Client::connect(vec![endpoint], ClientOptions::default())?;
+    loop {
+        time_read(&client, None, events).await?;
+    }
 }
 
 pub async fn measure_one_partition(
@@ -105,7 +119,7 @@ pub async fn measure_one_partition(
     scale: WorkloadScale,
 ) -> Result<Vec<BenchMeasurement>, BenchError> {
     let store = SeaweedStore::start(bench.cluster_dir.join("store")).await?;
-    let mut cluster = start_node(bench, &store.node_settings()).await?;
+    let mut cluster = start_node(bench, &store.node_settings(store.address)).await?;
     cluster.create_stream_with_settings(STREAM, stream_settings(PARTITIONS, &[])).await?;
     let publisher = cluster.regions()[0].client.publisher(STREAM, PublisherOptions::default()).await?;
     let (events, values) = (scale.scale_count(EVENTS_PER_PARTITION), EventGenerator::new(SMALL_VALUE_BYTES));
@@ -118,7 +132,8 @@ pub async fn measure_one_partition(
         publisher.flush().await?;
     }
     drop(publisher);
-    let lanes = Box::pin(evict(bench, &mut cluster)).await?;
+    let lanes = Box::pin(evict(&cluster)).await?;
+    Box::pin(restart_node(bench, &mut cluster)).await?;
     let stored_bytes = lanes.iter().map(|lane| lane.bytes).sum::<u64>() / u64::from(PARTITIONS);
     let (_, downloaded_bytes) =
         read_cold(&cluster, Some(Partition(PARTITIONS / 2)), events, stored_bytes).await?;
@@ -130,7 +145,7 @@ pub async fn measure_one_partition(
 }
 
 /// Makes the full stream tiered, so that its segments have the default size. Returns its lanes from before the eviction.
-async fn evict(bench: &BenchRunner<'_>, cluster: &mut MeridianCluster) -> Result<Vec<KeptLane>, BenchError> {
+async fn evict(cluster: &MeridianCluster) -> Result<Vec<KeptLane>, BenchError> {
     let admin = cluster.regions()[0].client.admin();
     let (lanes, stream) = (admin.retention(STREAM, None).await?.lanes, admin.get_stream(STREAM).await?);
     let mut settings = stream.settings.unwrap_or_default();
@@ -140,8 +155,8 @@ async fn evict(bench: &BenchRunner<'_>, cluster: &mut MeridianCluster) -> Result
     wait_for("the upload", async || Ok(admin.retention(STREAM, None).await?.lanes.iter().all(is_uploaded)))
         .await?;
     sleep(EVICTION_TIME).await;
-    restart_node(bench, cluster).await?;
-    sleep(EVICTION_TIME).await;
+    // The store does not sync its files, and their writeback would delay the node's own syncs.
+    tokio::task::spawn_blocking(rustix::fs::sync).await?;
     Ok(lanes)
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::FutureExt as _;
 use meridian_batch::{BatchView, TransactionMarker};
 use meridian_metadata::catalog::CutOutcome;
+use meridian_shard::LaneFrames;
 use meridian_storage::FrameKind;
 use meridian_storage::index::TransactionStatus;
 use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
@@ -20,7 +21,7 @@ use crate::local_batches::{abort_quarantined_batches, clip_before, expand_batche
 use crate::reads::ReadRouter;
 use crate::stale_values::read_without_stale_values;
 use crate::tier::extents::extend_extents;
-use crate::tier::read::{complete_read, has_bucket};
+use crate::tier::read::{complete_read, has_bucket, is_tiered};
 use crate::visibility::{ReadLimit, lane_visibility};
 
 impl ReadRouter {
@@ -130,11 +131,22 @@ impl ReadRouter {
         // Caught-up readers are served from the cache without a blocking thread.
         let cached_read =
             self.shard_of(lane).and_then(|shard| reader.cached_lane_frames(shard, lane, start, limit));
-        let mut lane_read = match cached_read {
-            Some(lane_read) => lane_read,
+        let (mut lane_read, evicted_before) = match cached_read {
+            Some(lane_read) => (lane_read, None),
             None => {
-                let lane_reader = reader.clone();
-                let lane_read = run_blocking(move || lane_reader.lane_frames(lane, start, limit)).await?;
+                let (lane_reader, may_be_evicted) = (reader.clone(), is_tiered(self, lane, start));
+                let lane_read = run_blocking(move || {
+                    // The frames after an evicted prefix would be read only to be replaced by the bucket's batches.
+                    if may_be_evicted
+                        && let Some(state) = lane_reader.lane_state(lane)?
+                        && start < state.start_offset
+                    {
+                        let empty = LaneFrames { lane_end_offset: state.end_offset, ..LaneFrames::default() };
+                        return Ok((empty, Some(state.start_offset)));
+                    }
+                    Ok((lane_reader.lane_frames(lane, start, limit)?, None))
+                })
+                .await?;
                 if reader.has_pending_read_ahead() {
                     // Read ahead: read and verify the next frames while the current ones are being delivered.
                     drop(tokio::task::spawn_blocking(move || reader.read_ahead()));
@@ -157,6 +169,9 @@ impl ReadRouter {
             lane_read.frames.retain(|frame| frame.header.base_offset < end);
         }
         if lane_read.frames.is_empty() && from < end {
+            if let Some(evicted_before) = evicted_before {
+                return Ok((vec![LaneBatch::gap_before(evicted_before.min(end))], end));
+            }
             // No events are retained between `from` and the end offset observed before the read.
             let stored_end = lane_read.lane_end_offset;
             let hole = Offset(stored_end.0.saturating_sub(lane_read.trailing_hole_len))..end;

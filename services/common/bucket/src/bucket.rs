@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryStreamExt as _};
 use object_store::memory::InMemory;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
+use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutMode};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
@@ -155,17 +155,24 @@ impl Bucket {
 
     /// Reads `range`. Returns fewer bytes, or none, if the object ends earlier.
     pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, BucketError> {
+        let mut buffers = self.get_buffers(name, range).await?;
+        Ok(if buffers.len() == 1 { buffers.remove(0) } else { buffers.concat::<u8>().into() })
+    }
+
+    /// Like [`Self::get_range`], but returns the received buffers without copying them.
+    pub async fn get_buffers(&self, name: &str, range: Range<u64>) -> Result<Vec<Bytes>, BucketError> {
         if range.is_empty() {
-            return Ok(Bytes::new());
+            return Ok(Vec::new());
         }
         let (source, path) = (self.source.clone(), self.path(name));
         let request = async move {
-            match source.client().await?.store().get_range(&path, range).await {
-                Err(error) if is_range_beyond_object(&error) => Ok(Bytes::new()),
+            match download(source.client().await?.store(), &path, range).await {
+                Err(error) if is_range_beyond_object(&error) => Ok(Vec::new()),
                 result => result.map_err(Fault::from),
             }
         };
-        self.run("get", name, |bytes: &Bytes| bytes.len(), self.request_timeout, request.boxed()).await
+        let total_bytes = |buffers: &Vec<Bytes>| buffers.iter().map(Bytes::len).sum::<usize>();
+        self.run("get", name, total_bytes, self.request_timeout, request.boxed()).await
     }
 
     /// Returns the full names and the sizes of the objects under `dir`, sorted by name. An empty `dir` lists all.
@@ -264,6 +271,19 @@ impl fmt::Debug for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Bucket").field(&self.name).finish()
     }
+}
+
+async fn download(
+    store: &dyn ObjectStore,
+    path: &Path,
+    range: Range<u64>,
+) -> object_store::Result<Vec<Bytes>> {
+    let response = store.get_opts(path, GetOptions::new().with_range(Some(range))).await?;
+    // As a stream, a file would be read in many small pieces.
+    if matches!(response.payload, GetResultPayload::File(..)) {
+        return Ok(vec![response.bytes().await?]);
+    }
+    response.into_stream().try_collect().await
 }
 
 async fn run_file_operation<T: Send + 'static>(

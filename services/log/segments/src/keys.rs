@@ -11,7 +11,7 @@ use std::path::Path;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use meridian_types::TenantId;
 
 use crate::codec::{Encoding as _, encode_fields};
@@ -57,14 +57,13 @@ impl SecretKey {
         &self,
         nonce: [u8; NONCE_LEN],
         context: &[u8],
-        data: &[u8],
+        mut data: Vec<u8>,
     ) -> Result<Bytes, FormatError> {
-        let mut data = BytesMut::from(data);
         self.cipher()
             .open_in_place(Nonce::assume_unique_for_key(nonce), Aad::from(context), &mut data)
             .map_err(|_| FormatError::NotAuthentic)?;
         data.truncate(data.len() - TAG_BYTES);
-        Ok(data.freeze())
+        Ok(data.into())
     }
 
     pub(crate) fn wrap_secret(&self, context: &[u8], secret: Vec<u8>) -> Bytes {
@@ -74,7 +73,7 @@ impl SecretKey {
 
     pub(crate) fn unwrap_secret(&self, context: &[u8], wrapped: &[u8]) -> Result<Bytes, FormatError> {
         let (nonce, data) = wrapped.split_first_chunk().ok_or(FormatError::Malformed)?;
-        self.decrypt(*nonce, context, data)
+        self.decrypt(*nonce, context, data.to_vec())
     }
 }
 

@@ -90,7 +90,7 @@ impl ObjectRef {
         Self::decode(tenant_key.unwrap_secret(&stream.0.to_le_bytes(), sealed)?)
     }
 
-    pub(crate) fn open_part<T: Encoding>(&self, position: u64, part: &[u8]) -> Result<T, SegmentError> {
+    pub(crate) fn open_part<T: Encoding>(&self, position: u64, part: Vec<u8>) -> Result<T, SegmentError> {
         self.key
             .decrypt(nonce_at(position), &[], part)
             .and_then(T::decode)

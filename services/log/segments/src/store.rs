@@ -1,6 +1,7 @@
 //! Reads and writes segments and manifests in a bucket, and caches their roots, pages and indexes.
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -79,7 +80,7 @@ impl SegmentStore {
                 remaining.split_at(count_within(remaining.iter().map(Bytes::len), MAX_READ_BACK_BYTES));
             let end = position + group.iter().map(|part| part.len() as u64).sum::<u64>();
             let mut stored = self.get(&object, position..end).await?;
-            if !group.iter().all(|part| stored.split_to(part.len()) == *part) {
+            if !group.iter().all(|part| take_bytes(&mut stored, part.len() as u64) == *part) {
                 return Err(object.corrupt(FormatError::NotAuthentic));
             }
             (position, remaining) = (end, later);
@@ -87,10 +88,10 @@ impl SegmentStore {
         Ok(object)
     }
 
-    async fn get(&self, object: &ObjectRef, range: Range<u64>) -> Result<Bytes, SegmentError> {
-        let bytes = Box::pin(self.bucket.get_range(&object.name.path(), range.clone())).await?;
-        if bytes.len() as u64 == range.end - range.start {
-            Ok(bytes)
+    async fn get(&self, object: &ObjectRef, range: Range<u64>) -> Result<VecDeque<Bytes>, SegmentError> {
+        let buffers = Box::pin(self.bucket.get_buffers(&object.name.path(), range.clone())).await?;
+        if buffers.iter().map(|buffer| buffer.len() as u64).sum::<u64>() == range.end - range.start {
+            Ok(buffers.into())
         } else {
             Err(object.corrupt(FormatError::Malformed))
         }
@@ -104,7 +105,8 @@ impl SegmentStore {
         let bytes = range.end - range.start + CACHE_ENTRY_OVERHEAD_BYTES;
         let cell = self.cache.lock().get_or_insert_with((object.name, range.start), bytes, Arc::default);
         let load = || async {
-            let mut list: Vec<T> = object.open_part(range.start, &self.get(object, range.clone()).await?)?;
+            let part = take_bytes(&mut self.get(object, range.clone()).await?, range.end - range.start);
+            let mut list: Vec<T> = object.open_part(range.start, part)?;
             list.shrink_to_fit();
             Ok::<Arc<dyn Any + Send + Sync>, SegmentError>(Arc::new(list))
         };
@@ -261,13 +263,30 @@ impl SegmentStore {
         let decrypt = move || {
             let mut batches = Vec::new();
             for Range { start, end } in positions {
-                let part = stored.split_to(stored.len().min((end - start) as usize));
-                batches.extend(segment.open_part::<Vec<TieredBatch>>(start, &part)?);
+                // Each block gets its own allocation, so that a slow reader's batch does not keep the whole response alive.
+                let part = take_bytes(&mut stored, end - start);
+                batches.extend(segment.open_part::<Vec<TieredBatch>>(start, part)?);
             }
             Ok(batches)
         };
         tokio::task::spawn_blocking(decrypt).await.map_err(|_| SegmentError::NodeStopping)?
     }
+}
+
+/// Removes up to `len` bytes from the front of `buffers`.
+fn take_bytes(buffers: &mut VecDeque<Bytes>, len: u64) -> Vec<u8> {
+    let len = len as usize;
+    let mut taken = Vec::with_capacity(len);
+    while taken.len() < len
+        && let Some(first) = buffers.front_mut()
+    {
+        let count = first.len().min(len - taken.len());
+        taken.extend_from_slice(&first.split_to(count));
+        if first.is_empty() {
+            buffers.pop_front();
+        }
+    }
+    taken
 }
 
 /// Returns how many of the sizes fit into `max_bytes` together, but at least one.
@@ -277,4 +296,16 @@ fn count_within(sizes: impl Iterator<Item = usize>, max_bytes: usize) -> usize {
         Some(*total)
     });
     totals.take_while(|total| *total <= max_bytes).count().max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parts_can_span_received_buffers() {
+        let mut buffers = VecDeque::from(["abc", "", "d", "efg"].map(Bytes::from));
+        let parts = [1, 4, 0, 9].map(|len| String::from_utf8(take_bytes(&mut buffers, len)).unwrap());
+        assert_eq!(parts, ["a", "bcde", "", "fg"]);
+    }
 }

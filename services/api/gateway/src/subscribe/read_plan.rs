@@ -294,14 +294,18 @@ impl ReadPlan {
         );
         let lane = self.lanes_to_read.pop_front()?;
         self.lanes_to_read_set.remove(&lane);
+        self.plan_read(lane)
+    }
+
+    /// Returns the reads that [`Self::next_read`] will return.
+    pub fn queued_reads(&self) -> impl Iterator<Item = PlannedRead> {
+        self.lanes_to_read.iter().filter_map(|lane| self.plan_read(*lane))
+    }
+
+    fn plan_read(&self, lane: Lane) -> Option<PlannedRead> {
         let shard = self.shard(lane)?;
         let from_offset = self.cursor.next(lane.origin, lane.partition);
         Some(PlannedRead { lane, shard, from_offset, source: self.source_of(shard) })
-    }
-
-    /// Returns the queued lanes and their next offsets, in the order of their reads.
-    pub fn queued_positions(&self) -> impl Iterator<Item = (Lane, Offset)> {
-        self.lanes_to_read.iter().map(|lane| (*lane, self.cursor.next(lane.origin, lane.partition)))
     }
 
     /// Returns whether the reader expects a specific next offset in `lane`.

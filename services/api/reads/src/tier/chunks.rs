@@ -20,7 +20,7 @@ use crate::reads::ReadRouter;
 const MAX_READ_AHEAD_BYTES: u64 = 32 << 20;
 const MAX_READ_AHEAD_PIECES: usize = 16;
 /// The number of requests into which a read-ahead window is divided.
-const CHUNKS_PER_WINDOW: u64 = 8;
+const CHUNKS_PER_WINDOW: u64 = 4;
 const MAX_BATCHES_PER_READ: usize = 1024;
 
 struct IndexedPiece {
@@ -212,10 +212,13 @@ impl TieredLane {
     /// Ignores errors, which the reader gets when it reaches their offsets.
     pub async fn read_ahead(self, mut from: Offset, before: Offset, window_bytes: u64) {
         let (mut remaining_bytes, mut pieces) = (window_bytes, Vec::new());
-        while remaining_bytes >= BLOCK_BYTES as u64 && from < before && pieces.len() < MAX_READ_AHEAD_PIECES {
+        while from < before && pieces.len() < MAX_READ_AHEAD_PIECES {
             let found = self.tier().store().find_piece(&self.root, Seek::offset(self.lane, from)).await;
             let Ok(Some((_, Piece { summary, .. }))) = found else { break };
             from = from.max(summary.start);
+            if remaining_bytes < summary.bytes.min(BLOCK_BYTES as u64) {
+                break;
+            }
             pieces.push(self.prefetch_piece(from, before, remaining_bytes, window_bytes));
             let unread_share = (summary.end.0 - from.0) as f64 / (summary.end.0 - summary.start.0) as f64;
             remaining_bytes = remaining_bytes.saturating_sub((summary.bytes as f64 * unread_share) as u64);

@@ -3,21 +3,30 @@
 //! The volume is read before the catalog, and a node evicts only what its catalog lists. An eviction during the read
 //! therefore shows as a gap or an unknown outcome that the row covers.
 
+use meridian_segments::BLOCK_BYTES;
 use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::ApiError;
 
 use super::catalog_sync::ExplainedLosses;
 use super::chunks::TieredLane;
 use crate::blocking::run_blocking;
+use crate::bucket::bucket_wait::unless_waiting_for_bucket;
 use crate::gap_search::{ReadMode, split_at_gap};
 use crate::lane_read::LaneBatch;
 use crate::local_batches::{abort_quarantined_batches, clip_before};
+use crate::read_source::ReadSource;
 use crate::reads::ReadRouter;
 
 /// Whether the region has a bucket, as far as this node's configuration or catalog says.
 pub(crate) fn has_bucket(reads: &ReadRouter) -> bool {
     reads.tier().is_some()
         || reads.catalog().state().tiers().store_id(reads.shard_host().local_origin().region).is_some()
+}
+
+/// Whether `offset` is within the lane's range in the region's bucket.
+pub(crate) fn is_tiered(reads: &ReadRouter, lane: Lane, offset: Offset) -> bool {
+    let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
+    catalog.tiers().lane(lane, region).is_some_and(|tiered| (tiered.start..tiered.end).contains(&offset))
 }
 
 /// Replaces the volume's batches if they start with a gap or an unknown outcome that the bucket can fill. Otherwise
@@ -65,14 +74,18 @@ pub(crate) async fn complete_read(
     }
 }
 
-/// Starts to load the evicted batches that a reader will next need from a local lane. The read reports any error.
-pub fn prefetch_lane(reads: &ReadRouter, lane: Lane, from: Offset, max_bytes: usize) {
+/// Starts to load the evicted batches that a reader will next need from a lane. The read reports any error.
+pub fn prefetch_lane(reads: &ReadRouter, source: ReadSource, lane: Lane, from: Offset, max_bytes: usize) {
     let catalog = reads.catalog().state();
     let from = from.max(catalog.trimmed_before_offset(lane));
     let Ok(Some(tiered)) = TieredLane::open(reads, &catalog, lane, from, Offset(u64::MAX)) else { return };
-    let reader = reads.shard_host().reader();
+    let (reads, reader) = (reads.clone(), reads.shard_host().reader());
     tokio::spawn(async move {
-        if let Ok(Some(state)) = run_blocking(move || reader.lane_state(lane)).await {
+        if let ReadSource::Peer(node) = source {
+            // The other node keeps loading after the call has ended.
+            let read = reads.peers().read_lane(node, lane, from, BLOCK_BYTES as u64);
+            drop(unless_waiting_for_bucket(Box::pin(read)).await);
+        } else if let Ok(Some(state)) = run_blocking(move || reader.lane_state(lane)).await {
             let window_bytes = tiered.tier().loads.bytes_per_lane().min(max_bytes as u64);
             tiered.read_ahead(from, state.start_offset, window_bytes).await;
         }

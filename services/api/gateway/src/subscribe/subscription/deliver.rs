@@ -477,8 +477,9 @@ impl Subscription {
             Ok(read_result) => read_result,
             Err(_) => {
                 // Lanes are read one at a time, so their waits for the bucket would add up.
-                for (next_lane, offset) in self.plan.queued_positions().take(MAX_PREFETCHED_LANES) {
-                    prefetch_lane(gateway.reads(), next_lane, offset, limit);
+                let max_bytes = gateway.config().subscriber_buffer_bytes;
+                for next in self.plan.queued_reads().take(MAX_PREFETCHED_LANES) {
+                    prefetch_lane(gateway.reads(), next.source, next.lane, next.from_offset, max_bytes);
                 }
                 self.with_keepalive(out, Box::pin(reader.read(&mut gap))).await?
             }

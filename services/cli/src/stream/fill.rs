@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use meridian_connect::target::ConnectionFlags;
-use meridian_sdk::v1::{FillStreamRequest, Stream, StreamFill};
+use meridian_sdk::Admin;
+use meridian_sdk::v1::stream_region::State;
+use meridian_sdk::v1::{FillStreamRequest, RegionState, RegionTier, Stream, StreamFill};
 use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, output, suggest};
@@ -30,6 +32,9 @@ pub struct FillStreamArgs {
     /// Wait until the fill has finished. Exits with 1 if it fails, or if events remain missing without `--accept-loss`.
     #[arg(long)]
     wait: bool,
+    /// Exit with 1 if the fill has not finished after this time. The fill continues. Default: no limit.
+    #[arg(long, value_name = "TIME", requires = "wait", value_parser = human::parse_duration)]
+    wait_timeout: Option<Duration>,
     /// Fail if no node responds within this time.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
     timeout: Duration,
@@ -55,20 +60,12 @@ pub async fn fill_stream(args: FillStreamArgs) -> CommandOutcome {
     let mut fills: BTreeMap<String, StreamFill> =
         response.regions.into_iter().map(|tier| (tier.region, tier.fill.unwrap_or_default())).collect();
     eprintln!("filling stream {name}; `meridian stream show {name}` shows the progress");
-    while args.wait && fills.values().any(|fill| fill.finished_at_ms.is_none()) {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let stream = admin.get_stream(name).await?;
-        for (region, fill) in &mut fills {
-            let Some(latest) = latest_fill(&stream, region, fill).filter(|_| stream.id == response.stream_id)
-            else {
-                let message =
-                    format!("cannot finish the fill: region {region} no longer stores stream {name}");
-                return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
-            };
-            if latest.finished_at_ms.is_none() && latest.error != fill.error {
-                eprintln!("{region}: {}", FillRow::new(&latest).describe());
-            }
-            *fill = latest;
+    let mut has_timed_out = false;
+    if args.wait {
+        let wait = Box::pin(wait_for_fills(&admin, name, response.stream_id, &mut fills));
+        match tokio::time::timeout(args.wait_timeout.unwrap_or(Duration::MAX), wait).await {
+            Ok(result) => result?,
+            Err(_) => has_timed_out = true,
         }
     }
     let rows: BTreeMap<_, _> = fills.iter().map(|(region, fill)| (region, FillRow::new(fill))).collect();
@@ -79,37 +76,91 @@ pub async fn fill_stream(args: FillStreamArgs) -> CommandOutcome {
             output::print_line(format_args!("{region}: {}", row.describe()))?;
         }
     }
+    if has_timed_out {
+        let message = format!(
+            "the fill of stream {name} has not finished within --wait-timeout; it continues in the background"
+        );
+        return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
+    }
     let has_failed =
         |fill: &StreamFill| !fill.error.is_empty() || (fill.missing_offsets > 0 && !args.accept_loss);
-    Ok(if fills.values().any(has_failed) { CommandExitCode::CheckFailed } else { CommandExitCode::Ok })
+    Ok(if args.wait && fills.values().any(has_failed) {
+        CommandExitCode::CheckFailed
+    } else {
+        CommandExitCode::Ok
+    })
 }
 
-/// Returns `None` if the region has left the stream. A lagging node can still report an earlier fill, which is ignored.
-fn latest_fill(stream: &Stream, region: &str, known: &StreamFill) -> Option<StreamFill> {
-    let tier =
-        stream.tiering.as_ref()?.regions.iter().find(|tier| tier.region == region && !tier.is_erasing)?;
-    Some(tier.fill.as_ref().filter(|fill| fill.id >= known.id).unwrap_or(known).clone())
+/// Updates `fills` until all have finished. Any response can come from a lagging node, so only a final state is an error.
+async fn wait_for_fills(
+    admin: &Admin,
+    name: &str,
+    stream_id: u64,
+    fills: &mut BTreeMap<String, StreamFill>,
+) -> Result<(), CommandFailure> {
+    while fills.values().any(|fill| fill.finished_at_ms.is_none()) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let stream = admin.get_stream(name).await?;
+        for (region, fill) in &mut *fills {
+            if fill.finished_at_ms.is_some() || stream.id < stream_id {
+                continue;
+            } else if stream.id > stream_id
+                || has_erased(&stream, region)
+                || (tier_in(&stream, region).is_none() && is_removed(admin, region).await)
+            {
+                let message =
+                    format!("cannot finish the fill: region {region} no longer stores stream {name}");
+                return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
+            }
+            let Some(latest) = latest_fill(&stream, region, fill.id) else { continue };
+            if latest.finished_at_ms.is_none() && latest.error != fill.error {
+                eprintln!("{region}: {}", FillRow::new(latest).describe());
+            }
+            fill.clone_from(latest);
+        }
+    }
+    Ok(())
+}
+
+async fn is_removed(admin: &Admin, region: &str) -> bool {
+    let Ok(topology) = admin.topology().await else { return false };
+    topology.regions.iter().any(|row| row.name == region && row.state() == RegionState::Removed)
+}
+
+fn has_erased(stream: &Stream, region: &str) -> bool {
+    stream
+        .regions
+        .iter()
+        .any(|row| row.name == region && matches!(row.state(), State::Erasing | State::Erased))
+}
+
+fn tier_in<'a>(stream: &'a Stream, region: &str) -> Option<&'a RegionTier> {
+    stream.tiering.as_ref()?.regions.iter().find(|tier| tier.region == region)
+}
+
+fn latest_fill<'a>(stream: &'a Stream, region: &str, min_id: u64) -> Option<&'a StreamFill> {
+    tier_in(stream, region)?.fill.as_ref().filter(|fill| fill.id >= min_id)
 }
 
 #[cfg(test)]
 mod tests {
-    use meridian_sdk::v1::{RegionTier, TieringStatus};
+    use meridian_sdk::v1::{StreamRegion, TieringStatus};
 
     use super::*;
 
     #[test]
-    fn an_earlier_fill_does_not_end_the_wait() {
+    fn a_lagging_node_does_not_end_the_wait() {
+        let mut stream = Stream::default();
+        assert!(!has_erased(&stream, "eu") && latest_fill(&stream, "eu", 5).is_none());
         let finished = StreamFill { id: 5, finished_at_ms: Some(1), ..StreamFill::default() };
         let regions = vec![RegionTier { region: "eu".into(), fill: Some(finished), ..RegionTier::default() }];
-        let stream =
-            Stream { tiering: Some(TieringStatus { regions, ..Default::default() }), ..Stream::default() };
-        let has_finished = |(region, id)| {
-            latest_fill(&stream, region, &StreamFill { id, ..StreamFill::default() })
-                .map(|fill| fill.finished_at_ms.is_some())
-        };
-        assert_eq!(
-            [("eu", 4), ("eu", 5), ("eu", 6), ("us", 5)].map(has_finished),
-            [Some(true), Some(true), Some(false), None]
-        );
+        stream.tiering = Some(TieringStatus { regions, ..Default::default() });
+        assert_eq!([4, 5, 6].map(|id| latest_fill(&stream, "eu", id).is_some()), [true, true, false]);
+        stream.regions.push(StreamRegion {
+            name: "eu".into(),
+            state: State::Erased.into(),
+            ..Default::default()
+        });
+        assert!(has_erased(&stream, "eu") && !has_erased(&stream, "us"));
     }
 }

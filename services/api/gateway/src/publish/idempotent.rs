@@ -4,7 +4,6 @@
 //! After a partition increase, and for as long as a retry may arrive, the gateway looks for an earlier copy of the
 //! batch in the partitions to which its keys used to map.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +20,7 @@ use crate::publish::batch::{
 };
 use crate::publish::route::HomeRoute;
 use meridian_reads::lane_read::read_with_permit;
+use meridian_reads::tier_fallback::read_lane_with_fallback;
 
 const HOME_ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -237,25 +237,19 @@ async fn find_duplicate(
 
 /// Returns whether the events stored at the acknowledged offset are those of `batch`. They can differ, because a client
 /// that numbers each partition's events from 0 may reuse a sequence number for different events.
+///
+/// An evicted batch must be read from a bucket, because a guess could lose or repeat the events.
 async fn matches_stored_batch(gateway: &Gateway, ack: &PublishAck, batch: Bytes) -> Result<bool, ApiError> {
     let (lane, offset) = (ack.lane, ack.base_offset);
-    let Some(shard) = gateway.reads().shard_of(lane) else { return Ok(true) };
-    let read_locally = |_| {
-        read_with_permit(&gateway.memory_budgets().delivery_memory, 1, || {
-            gateway.reads().read_local(lane, offset, 1)
-        })
-    };
-    let read_remotely = async |node, _| {
-        let read_from_peer = || gateway.reads().peers().read_lane(node, lane, offset, 1);
-        Ok((
-            read_with_permit(&gateway.memory_budgets().delivery_memory, 1, read_from_peer).await?,
-            BTreeSet::new(),
-        ))
-    };
-    let gathered = gateway.reads().gather_from_all_shards([shard], read_locally, read_remotely).await?;
-    let mut stored_batches = gathered.iter().flat_map(|(batches, ..)| batches);
+    if gateway.reads().shard_of(lane).is_none() {
+        return Ok(true);
+    }
+    let read = || Box::pin(read_lane_with_fallback(gateway.reads(), lane, offset, 1));
+    let (stored_batches, _, _memory) =
+        read_with_permit(&gateway.memory_budgets().delivery_memory, 1, read).await?;
     let is_compacted = offset < gateway.reads().compacted_before(lane);
     Ok(stored_batches
+        .iter()
         .find(|stored| stored.base_offset == offset && !(is_compacted && stored.is_marker_or_aborted()))
         .is_none_or(|stored| have_same_events(stored.batch.clone(), batch, is_compacted)))
 }

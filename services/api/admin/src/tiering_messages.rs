@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::{Catalog, RegionRow, StreamRow, TierLane};
 use meridian_reads::extents::StoredLaneExtent;
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::settings::TieringPolicy;
 use meridian_types::{TenantId, listed};
 use meridian_wire::v1;
@@ -30,7 +31,10 @@ pub(crate) fn tiering_status(catalog: &Catalog, stream: &StreamRow) -> Option<v1
 
 pub(crate) fn region_tier(catalog: &Catalog, stream: &StreamRow, region: &RegionRow) -> v1::RegionTier {
     let tier = catalog.tier_or_empty(stream, region.id);
-    let lanes = || tier.lanes.values().filter(|lane| !lane.is_empty());
+    let lanes = || {
+        let event_lanes = tier.lanes.iter().filter(|(lane, _)| lane.partition != ORDER_PARTITION);
+        event_lanes.map(|(_, lane)| lane).filter(|lane| !lane.is_empty())
+    };
     v1::RegionTier {
         region: region.name.to_string(),
         has_bucket: catalog.tiers().store_id(region.id).is_some(),

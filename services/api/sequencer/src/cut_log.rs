@@ -11,7 +11,6 @@ use meridian_order::log::term_containing_cut;
 use meridian_order::{ConsecutiveCuts, Cut};
 use meridian_reads::other_regions::read_from_other_regions;
 use meridian_reads::reads::ReadRouter;
-use meridian_reads::routed_read::read_lane_in_region;
 use meridian_types::home::StreamHome;
 use meridian_types::{Hlc, Offset, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
@@ -19,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::lost_cuts::add_repair_holes;
-use crate::records::{order_lane, parse_order_record};
+use crate::records::{order_lane, parse_order_record, read_order_lane};
 
 /// Maximum number of consecutive cuts that one lookup returns, or that one sequential read loads.
 pub(crate) const CUTS_PER_READ: u64 = 64;
@@ -219,7 +218,7 @@ impl CutLog {
             debug_assert!(term.stream_start.0 <= indexes.start, "cut indexes are contiguous across terms");
             let (lane, from) =
                 (order_lane(self.stream, term.origin), term.lane_offset(Offset(indexes.start)));
-            let (mut batches, end) = read_lane_in_region(&self.read_router, lane, from, max_bytes).await?;
+            let (mut batches, end) = read_order_lane(&self.read_router, lane, from, max_bytes).await?;
             // A cut that has not been mirrored yet must not count as deleted.
             let is_awaited = end <= from;
             if may_leave_region || is_awaited {

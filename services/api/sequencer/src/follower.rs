@@ -8,11 +8,13 @@ use futures::future::join_all;
 use meridian_metadata::catalog::Catalog;
 use meridian_order::{LastOrderRecord, decided_cut_count};
 use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::tier::bucket_wait::unless_waiting_for_bucket;
+use meridian_reads::tier::errors::is_tier_error;
 use meridian_types::{Offset, Origin, StreamId};
 use meridian_wire::{ApiError, Reason};
 
 use crate::lost_cuts::is_order_under_repair;
-use crate::records::{order_lane, parse_order_record};
+use crate::records::{order_lane, parse_order_record, read_order_lane};
 use crate::state::{DecidedOrder, OrderedStreamState};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -65,8 +67,10 @@ async fn refresh_decided_order(state: &OrderedStreamState, is_paused: bool) -> R
     // A lane that cannot be read, such as that of a region that is being added, must not delay the others.
     let origins =
         catalog.origins_of(&row).filter(|origin| home.voters.contains(origin) || is_readable(origin));
-    let results =
-        join_all(origins.map(|origin| refresh_last_order_record(state, origin)).collect::<Vec<_>>()).await;
+    let refresh = |origin| {
+        refresh_last_order_record(state, origin, origin == home.origin || home.voters.contains(&origin))
+    };
+    let results = join_all(origins.map(refresh).collect::<Vec<_>>()).await;
     state.has_read_order_lanes.store(true, Ordering::Relaxed);
     let known = state.decided_order.borrow().clone();
     let all_read: Result<(), ApiError> = results.into_iter().collect();
@@ -99,11 +103,24 @@ async fn refresh_decided_order(state: &OrderedStreamState, is_paused: bool) -> R
     all_read
 }
 
-async fn refresh_last_order_record(state: &OrderedStreamState, origin: Origin) -> Result<(), ApiError> {
+async fn refresh_last_order_record(
+    state: &OrderedStreamState,
+    origin: Origin,
+    is_voter: bool,
+) -> Result<(), ApiError> {
     let lane = order_lane(state.stream, origin);
     let (_, end) = read_lane_in_region(&state.read_router, lane, Offset(u64::MAX), 1).await?;
     if end > state.last_order_records.lock().get(&origin).map_or(Offset::ZERO, |last| last.lane_end) {
-        let (batches, _) = read_lane_in_region(&state.read_router, lane, Offset(end.0 - 1), 1).await?;
+        let (reads, last) = (&state.read_router, Offset(end.0 - 1));
+        let (batches, _) = if is_voter {
+            read_order_lane(reads, lane, last, 1).await?
+        } else {
+            // A former voter's last record can stay in the bucket for good, and must not delay the order.
+            match unless_waiting_for_bucket(Box::pin(read_lane_in_region(reads, lane, last, 1))).await {
+                Ok(read) if !read.as_ref().is_err_and(is_tier_error) => read?,
+                _ => return Ok(()),
+            }
+        };
         if let Some(batch) = batches.last().filter(|batch| batch.event_count > 0) {
             state.set_last_order_record(
                 origin,

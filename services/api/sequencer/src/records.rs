@@ -1,4 +1,4 @@
-//! Converts an ordered stream's order records (cuts and votes) to and from the batches in which they are stored.
+//! Reads an ordered stream's order records (cuts and votes), and converts them to and from batches.
 
 use std::sync::Arc;
 
@@ -7,6 +7,10 @@ use meridian_batch::{
 };
 use meridian_order::OrderRecord;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
+use meridian_reads::other_regions::read_from_other_regions;
+use meridian_reads::reads::ReadRouter;
+use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::tier::errors::is_tier_error;
 use meridian_shard::{RequestId, ShardPublishRequest};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LogEpoch, Offset, Origin, Partition, StreamId, TenantId, Timestamp};
@@ -14,6 +18,27 @@ use meridian_wire::{ApiError, Message as _, Reason, parse_origin, v1};
 
 pub(crate) const fn order_lane(stream: StreamId, origin: Origin) -> Lane {
     Lane { stream, partition: ORDER_PARTITION, origin }
+}
+
+/// Like [`read_lane_in_region`], but asks other regions for records that a fill has copied into a failing bucket.
+pub(crate) async fn read_order_lane(
+    reads: &ReadRouter,
+    lane: Lane,
+    from: Offset,
+    max_bytes: usize,
+) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
+    let error = match Box::pin(read_lane_in_region(reads, lane, from, max_bytes)).await {
+        Err(error) if is_tier_error(&error) => error,
+        read => return read,
+    };
+    let mut batches = Box::pin(read_from_other_regions(reads, lane, from, max_bytes)).await.batches;
+    let (_, end) = Box::pin(read_lane_in_region(reads, lane, Offset(u64::MAX), 1)).await?;
+    batches.retain(|batch| batch.base_offset < end);
+    if batches.first().is_some_and(|first| first.previous_end() <= from) {
+        Ok((batches, end))
+    } else {
+        Err(error)
+    }
 }
 
 /// Builds the request that appends `record` to this region's order lane, but only at `offset`.

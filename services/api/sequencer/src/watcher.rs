@@ -108,15 +108,20 @@ impl OrderWatcher {
         let previous = std::mem::replace(&mut self.catalog, self.sequencer.read_router.catalog().state());
         self.shards = ordered_stream_shards(&self.sequencer, &self.catalog);
         self.update_read_sources();
+        let region = self.sequencer.read_router.shard_host().local_origin().region;
         for (stream, home) in self.catalog.homes().iter_ordered_streams() {
             // Wake the stream if it is new, its home changed or it gained partitions, because it may have received
             // events before this node knew of the change.
             let partitions = |catalog: &Catalog| catalog.stream(stream).map(|row| row.settings.partitions);
+            // A fill can supply the last order records of an idle stream.
+            let tier_version =
+                |catalog: &Catalog| catalog.tiers().get(stream, region).map(|tier| tier.version);
             if previous
                 .homes()
                 .home_of_ordered_stream(stream)
                 .is_none_or(|previous| previous.revision != home.revision)
                 || partitions(&previous) != partitions(&self.catalog)
+                || tier_version(&previous) != tier_version(&self.catalog)
                 || previous.restores().last_shard_restore() != self.catalog.restores().last_shard_restore()
                 || previous.restores().order_reset_revision(stream)
                     != self.catalog.restores().order_reset_revision(stream)

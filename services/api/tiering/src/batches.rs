@@ -60,6 +60,15 @@ pub(crate) fn has_unknown_outcome(batch: &LaneBatch) -> bool {
     batch.transaction_status == TransactionStatus::Unknown
 }
 
+/// Marks the events with an unknown outcome as open from `first_open` on, because readers may merely have skipped them.
+pub(crate) fn reopen_skipped_transactions(batches: &mut [LaneBatch], first_open: Offset) {
+    for batch in batches {
+        if batch.base_offset >= first_open && has_unknown_outcome(batch) && !batch.is_marker_or_aborted() {
+            batch.transaction_status = TransactionStatus::Open;
+        }
+    }
+}
+
 /// Removes the events with an unknown outcome from an upload, because another region may have their marker. They stay on
 /// the disks, and are a gap in the tier until healing has asked all regions.
 pub(crate) fn leave_unknown_outcomes_to_healing(run: &mut Vec<LaneBatch>, tier: &mut TierLane) {

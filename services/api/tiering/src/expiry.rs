@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use crate::context::{Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
+use crate::order_lanes::is_order_lane;
 use crate::pieces::longest_prefix;
 use crate::plan::retention::{ExceededLimits, apply_hold, first_offset_needed_elsewhere};
 
@@ -62,7 +63,13 @@ impl Expiry {
             }
         }
         for (lane, end) in ends {
-            edit.draft.expire_before(lane, end);
+            let tier = edit.draft.lane_mut(lane);
+            if tier.bytes == 0 {
+                // A final gap can be newer than the lane's last HLC, so healing must still look for its events.
+                tier.start = end;
+            } else {
+                edit.draft.expire_before(lane, end);
+            }
         }
         edit.commit_if_changed().await?;
         if result.is_ok() {
@@ -94,7 +101,7 @@ fn plan_lanes(
 ) -> BTreeMap<Lane, LaneExpiry> {
     let (policy, anchors) = (catalog.retention_policy(stream, region), catalog.trim_anchors(stream));
     let lanes = catalog.tiers().get(stream, region).into_iter().flat_map(|row| &row.lanes);
-    let planned = lanes.filter_map(|(&lane, tier)| {
+    let planned = lanes.filter(|(lane, _)| !is_order_lane(**lane)).filter_map(|(&lane, tier)| {
         let mut limits =
             ExceededLimits::find(&policy, lane, tier, *sizes.get(&lane).unwrap_or(&tier.bytes), now)?;
         if limits.age_cutoff.is_some() || limits.excess_bytes.is_some() {

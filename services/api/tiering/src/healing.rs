@@ -5,17 +5,18 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use meridian_metadata::catalog::TierChange;
+use meridian_metadata::catalog::{RegionState, TierChange};
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_region::tier_coverage::subtract_ranges;
 use meridian_types::{Hlc, Lane, NodeId, Offset, StreamId, Timestamp};
-use meridian_wire::v1;
+use meridian_wire::{ApiError, Reason, v1};
 
 use crate::context::{Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
-use crate::plan::ranges::{possible_gaps, ranges_of};
+use crate::order_lanes::{is_order_lane, order_lanes_to_heal};
+use crate::plan::ranges::{first_stored_offset, possible_gaps, ranges_of};
 use crate::plan::retention::{age_cutoff, skipped_before};
 use crate::sources::{LaneSource, Lookup, Sources};
 
@@ -132,10 +133,14 @@ impl Healer {
         while let Some((lane, mut range)) = pass.ranges.pop_front() {
             let tier = edit.row().lanes.get(&lane).cloned().unwrap_or_default();
             range.start = range.start.max(tier.expired_before);
-            let is_at_size_limit = policy.max_bytes_per_lane.is_some_and(|limit| tier.bytes >= limit);
+            let is_at_size_limit =
+                !is_order_lane(lane) && policy.max_bytes_per_lane.is_some_and(|limit| tier.bytes >= limit);
             if range.is_empty() {
                 continue;
-            } else if is_at_size_limit && range.end <= tier.start && range.end >= policy.size_counts_from {
+            } else if is_at_size_limit
+                && range.end <= first_stored_offset(&tier)
+                && range.end >= policy.size_counts_from
+            {
                 edit.draft.expire_before(lane, range.end);
                 continue;
             }
@@ -144,7 +149,7 @@ impl Healer {
                 let batch_bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
                 edit.draft.lane_mut(lane).filled_bytes += batch_bytes;
                 bytes += batch_bytes;
-                events += count_events(&batches);
+                events += if is_order_lane(lane) { 0 } else { count_events(&batches) };
             }
             edit.add(lane, batches).await?;
             pass.ranges.push_front((lane, range));
@@ -225,7 +230,7 @@ impl Pass {
                 let start = range.start.max(edit.catalog.trimmed_before_offset(lane));
                 if let Some(obstacle) = obstacle {
                     self.failure = Some(TierError::SourceUnavailable(lane, obstacle));
-                } else if self.is_fill && is_reported_gap(edit, lane, start..end) {
+                } else if self.is_fill && !is_order_lane(lane) && is_reported_gap(edit, lane, start..end) {
                     self.missing_offsets += end.count_since(start);
                 }
                 range.start = end;
@@ -250,14 +255,16 @@ impl Pass {
         let is_old = |hlc: Hlc| {
             if has_expired { Some(hlc.time()) <= cutoff } else { Some(hlc.time()) < history_start }
         };
-        if !is_old(first_hlc) {
+        if is_order_lane(lane) || !is_old(first_hlc) {
             return Ok(None);
         }
         let end = source.end_of_old_batches(range.clone(), is_old).await?;
         if end == range.start {
             // The node has deleted the batch since.
             return Err(TierError::Conflict);
-        } else if has_expired && edit.row().lanes.get(&lane).is_some_and(|tier| end <= tier.start) {
+        } else if has_expired
+            && edit.row().lanes.get(&lane).is_some_and(|tier| end <= first_stored_offset(tier))
+        {
             edit.draft.expire_before(lane, end);
         }
         Ok(Some(end))
@@ -287,13 +294,22 @@ async fn find_missing_ranges(
     let mut failure = gathered.unreachable_shards.first().map(|shard| reads.shard_unreachable_error(*shard));
     let (pieces, recorded, mut missing) =
         (edit.manifest().pieces_by_lane(), recorded_gaps(context, stream), VecDeque::new());
-    let extents = gathered.responses.concat();
+    // The order records come first, so that each copied event is readable.
+    let order_lanes = order_lanes_to_heal(edit, is_fill, !recorded.is_empty()).await;
+    let mut extents = order_lanes.map_err(|error| failure = Some(error)).unwrap_or_default();
+    extents.extend(gathered.responses.concat());
+    if is_fill && edit.catalog.region(context.region()).is_some_and(|row| row.state == RegionState::Joining) {
+        let message =
+            "the region is still joining, and may skip more events; the fill finishes once it is active";
+        failure = Some(ApiError::new(Reason::NotReady, message));
+    }
     let local_ends: BTreeMap<_, _> = extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
     // Mirroring may yet skip these offsets, so a fill must not finish.
     let unmirrored =
         edit.catalog.tiers().of_stream(stream).flat_map(|row| &row.lanes).find(|(lane, tier)| {
             is_fill
                 && !tier.is_empty()
+                && !is_order_lane(**lane)
                 && lane.origin.region != context.region()
                 && reads.has_live_origin(**lane)
                 && local_ends.get(*lane) < Some(&tier.end)

@@ -13,6 +13,7 @@ mod expiry;
 mod healing;
 mod history;
 mod keys;
+mod order_lanes;
 mod pieces;
 mod plan;
 mod repair;

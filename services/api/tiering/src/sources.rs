@@ -6,16 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::peers::PeerError;
 use meridian_reads::reads::ReadRouter;
 use meridian_reads::residency::may_send_stream_to_region;
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_types::{Hlc, Lane, NodeId, Offset, RegionId, StreamId};
-use meridian_wire::{ApiError, Reason};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep};
 
-use crate::batches::{decided_end, first_run, has_unknown_outcome};
+use crate::batches::{decided_end, first_run, has_unknown_outcome, reopen_skipped_transactions};
 use crate::context::{BYTES_PER_READ, TierContext};
 
 /// A node that takes this long to fail is not asked again by the same [`Sources`].
@@ -39,11 +40,44 @@ impl<'a> LaneSource<'a> {
         let Some(node) = node.filter(|node| *node != reads.local_node().node) else {
             return Ok(Box::pin(read_lane_in_region(reads, lane, from, max_bytes)).await?.0);
         };
-        match Box::pin(reads.peers().read_lane(node, lane, from, max_bytes as u64)).await {
-            Ok((batches, _)) => Ok(batches),
-            Err(PeerError::Rejected(error)) => Err(error),
-            Err(PeerError::Unreachable(cause)) => Err(ApiError::new(Reason::NotReady, cause)),
-        }
+        Ok(Box::pin(reads.peers().read_lane(node, lane, from, max_bytes as u64))
+            .await
+            .map_err(to_api_error)?
+            .0)
+    }
+
+    /// Like [`Self::read`], but an outcome is unknown only if it cannot change.
+    async fn read_final(self, from: Offset, max_bytes: usize) -> Result<Vec<LaneBatch>, ApiError> {
+        let batches = self.read(from, max_bytes).await?;
+        let Some(end) = batches.iter().rfind(|batch| has_unknown_outcome(batch)).map(LaneBatch::next_offset)
+        else {
+            return Ok(batches);
+        };
+        let final_end = Box::pin(self.final_end(end)).await?;
+        // A marker may have arrived since the first read.
+        let mut batches = self.read(from, max_bytes).await?;
+        reopen_skipped_transactions(&mut batches, final_end);
+        Ok(batches)
+    }
+
+    /// Returns the offset, at most `end`, before which no outcome can change. A transaction that readers skip can still
+    /// commit, through its marker or through a move of the stream's home.
+    pub async fn final_end(self, end: Offset) -> Result<Offset, ApiError> {
+        let Self { reads, lane, node } = self;
+        let can_commit = reads.skipped_transactions_end_offset(lane) < Offset(u64::MAX);
+        let Some(shard) = reads.shard_of(lane).filter(|_| can_commit) else { return Ok(end) };
+        let query = &v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
+        let responses = if let Some(node) = node.filter(|node| *node != reads.local_node().node) {
+            vec![reads.peers().query_lane_index(node, lane, query).await.map_err(to_api_error)?]
+        } else {
+            let query_locally = |_| query_local_lane_index(reads, lane, query);
+            let query_remotely = |node, _| async move {
+                Ok((reads.peers().query_lane_index(node, lane, query).await?, BTreeSet::new()))
+            };
+            reads.gather_from_all_shards([shard], query_locally, query_remotely).await?
+        };
+        let producers = responses.iter().flat_map(|response| &response.producers);
+        Ok(producers.filter_map(|producer| producer.transaction_start.map(Offset)).fold(end, Offset::min))
     }
 
     /// Returns the first batch that ends after `from`, skipping gaps.
@@ -72,6 +106,13 @@ impl<'a> LaneSource<'a> {
             }
         }
         Ok(low.min(range.end))
+    }
+}
+
+fn to_api_error(error: PeerError) -> ApiError {
+    match error {
+        PeerError::Rejected(error) => error,
+        PeerError::Unreachable(cause) => ApiError::new(Reason::NotReady, cause),
     }
 }
 
@@ -131,7 +172,7 @@ impl Sources {
                 Some(first) if has_unknown_outcome(first) => {
                     let known = batches.iter().find(|batch| !has_unknown_outcome(batch));
                     missing_end = missing_end.min(known.map_or(end, LaneBatch::previous_end));
-                    with_unknown_outcome.get_or_insert(Lookup::Found { batches, end, node });
+                    with_unknown_outcome.get_or_insert((batches, node));
                 }
                 Some(_) => {
                     self.last_source = Some((node, lane, range.end));
@@ -142,10 +183,12 @@ impl Sources {
         // A tiered outcome is final, so an unknown one waits until all other regions have responded.
         let is_final =
             obstacles.iter().all(|(region, obstacle)| *region == context.region() || obstacle.is_none());
-        with_unknown_outcome.filter(|_| is_final).unwrap_or(Lookup::Missing {
-            end: missing_end,
-            obstacle: obstacles.into_values().flatten().next(),
-        })
+        let Some((mut batches, node)) = with_unknown_outcome.filter(|_| is_final) else {
+            return Lookup::Missing { end: missing_end, obstacle: obstacles.into_values().flatten().next() };
+        };
+        // Another node may know the later outcomes.
+        batches.retain(|batch| batch.previous_end() < missing_end);
+        Lookup::Found { end: batches.last().map_or(missing_end, LaneBatch::next_offset), batches, node }
     }
 
     /// Returns a node's first batches in `range`, and the offset at which its next read would start.
@@ -165,7 +208,7 @@ impl Sources {
         }
         let source = LaneSource { node: Some(node), ..LaneSource::in_region(context, lane) };
         let max_bytes = link.max_bytes_per_second.unwrap_or(u64::MAX).min(BYTES_PER_READ as u64);
-        let batches = source.read(range.start, max_bytes as usize).await?;
+        let batches = source.read_final(range.start, max_bytes as usize).await?;
         if let Some(rate) = link.max_bytes_per_second {
             let bytes: usize = batches.iter().map(|batch| batch.batch.len()).sum();
             sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;

@@ -12,13 +12,13 @@ use meridian_storage::index::TransactionStatus;
 use meridian_types::{Hlc, Lane, LogEpoch, Offset, Timestamp};
 use proptest::prelude::*;
 
-use crate::batches::{clip_batch, decided_end, first_run};
+use crate::batches::{clip_batch, decided_end, first_run, reopen_skipped_transactions};
 use crate::draft::Draft;
 use crate::error::TierError;
 use crate::expiry::expired_end;
 use crate::pieces::uncached_store;
 use crate::plan::objects::{Inventory, next_rewrite};
-use crate::plan::ranges::unlisted_ranges;
+use crate::plan::ranges::{first_stored_offset, unlisted_ranges};
 use crate::plan::retention::ExceededLimits;
 use crate::repair::salvage_segment;
 use crate::rewrite::rewrite_segments;
@@ -292,4 +292,27 @@ fn unknown_outcome_starts_a_new_run() {
     batches[1].transaction_status = TransactionStatus::Unknown;
     assert_eq!(first_run(batches.to_vec(), &range).unwrap().len(), 1);
     assert_eq!(first_run(batches[1..].to_vec(), &range).unwrap().len(), 2);
+}
+
+#[test]
+fn run_ends_at_a_skipped_transaction_but_not_at_a_lost_marker() {
+    let unknown =
+        |number| LaneBatch { transaction_status: TransactionStatus::Unknown, ..from_tiered(batch(number)) };
+    let mut batches = [0, 1, 2].map(unknown);
+    reopen_skipped_transactions(&mut batches, batch(1).base_offset);
+    assert_eq!(first_run(batches.to_vec(), &offsets(&(0..3))).unwrap(), [unknown(0)]);
+    assert_eq!(decided_end(&batches), Some(Offset(10)));
+}
+
+#[tokio::test]
+async fn expiry_up_to_a_gap_keeps_the_gap() {
+    let (mut tier, lane, gap) = (TestTier::with_batches(2).await, Lane::default(), offsets(&(2..5)));
+    tier.commit(tier.draft_with(5..7).await).await;
+    for (expired_end, gaps, first_stored) in [(20, vec![gap], 50), (60, vec![], 60)] {
+        let mut draft = tier.draft_with(0..0).await;
+        draft.expire_before(lane, Offset(expired_end));
+        tier.commit(draft).await;
+        let row = &tier.row.lanes[&lane];
+        assert_eq!((row.start.0, &row.gaps, first_stored_offset(row).0), (expired_end, &gaps, first_stored));
+    }
 }

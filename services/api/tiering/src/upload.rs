@@ -1,17 +1,15 @@
 //! Uploads the stable, visible events that follow each lane's end in the row.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
-use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
-use meridian_reads::reads::ReadRouter;
 use meridian_region::tier_coverage::{intersect_ranges, ranges_tiered_elsewhere};
 use meridian_types::{Lane, Offset, StreamId};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::ApiError;
 use tokio::time::Instant;
 
 use crate::batches::{decided_end, first_run, leave_unknown_outcomes_to_healing};
@@ -57,9 +55,14 @@ impl Uploader {
         for mut extent in gathered.responses.concat() {
             let tier_end =
                 catalog.tiers().lane(extent.lane, context.region()).map_or(Offset::ZERO, |tier| tier.end);
-            // Without tiering, only the history is compared.
-            extent.last_stable_offset =
-                if is_tiered { Box::pin(final_end(reads, &extent, tier_end)).await? } else { Offset::ZERO };
+            let stable_end = extent.last_stable_offset;
+            if !is_tiered {
+                // Only the history is compared.
+                extent.last_stable_offset = Offset::ZERO;
+            } else if reads.skipped_transactions_end_offset(extent.lane).min(stable_end) > tier_end {
+                extent.last_stable_offset =
+                    Box::pin(LaneSource::in_region(context, extent.lane).final_end(stable_end)).await?;
+            }
             extents.insert(extent.lane, extent);
         }
         self.plan(context, stream, &extents);
@@ -193,25 +196,4 @@ async fn upload_range(
         }
     }
     Ok(None)
-}
-
-/// Returns the offset before which no outcome can change. A transaction that readers skip can still commit.
-async fn final_end(
-    reads: &ReadRouter,
-    extent: &StoredLaneExtent,
-    tier_end: Offset,
-) -> Result<Offset, ApiError> {
-    let (lane, stable_end) = (extent.lane, extent.last_stable_offset);
-    let has_skips =
-        reads.has_live_origin(lane) && reads.skipped_transactions_end_offset(lane).min(stable_end) > tier_end;
-    let Some(shard) = reads.shard_of(lane).filter(|_| has_skips) else { return Ok(stable_end) };
-    let query = &v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
-    let query_locally = |_| query_local_lane_index(reads, lane, query);
-    let query_remotely = |node, _| async move {
-        Ok((reads.peers().query_lane_index(node, lane, query).await?, BTreeSet::new()))
-    };
-    let responses = reads.gather_from_all_shards([shard], query_locally, query_remotely).await?;
-    let producers = responses.iter().flat_map(|response| &response.producers);
-    let open_starts = producers.filter_map(|producer| producer.transaction_start.map(Offset));
-    Ok(open_starts.fold(stable_end, Offset::min))
 }

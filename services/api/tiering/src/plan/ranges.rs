@@ -17,9 +17,9 @@ pub(crate) fn summarise_lane(previous: &TierLane, pieces: &[RangeSummary]) -> Ti
     let (end, last_hlc) = (previous.end.max(previous.expired_before), previous.last_hlc);
     let empty = RangeSummary { start: end, end, first_hlc: last_hlc, last_hlc, ..RangeSummary::default() };
     let all = pieces.iter().copied().reduce(RangeSummary::merge).unwrap_or(empty);
-    let keeps_start = !previous.is_empty() && previous.expired_before <= previous.start;
-    let (start, end) =
-        (if keeps_start { all.start.min(previous.start) } else { all.start }, end.max(all.end));
+    let unexpired_start =
+        if previous.is_empty() { all.start } else { previous.start.max(previous.expired_before) };
+    let (start, end) = (all.start.min(unexpired_start), end.max(all.end));
     TierLane {
         start,
         end,
@@ -34,6 +34,13 @@ pub(crate) fn summarise_lane(previous: &TierLane, pieces: &[RangeSummary]) -> Ti
         ),
         ..previous.clone()
     }
+}
+
+/// Returns an offset before which the lane has no piece. It follows a gap at the lane's start.
+pub(crate) fn first_stored_offset(lane: &TierLane) -> Offset {
+    // Merged gaps contain pieces too.
+    let gap = lane.gaps.first().filter(|gap| gap.start == lane.start && lane.gaps.len() < TierLane::MAX_GAPS);
+    gap.map_or(lane.start, |gap| gap.end)
 }
 
 /// Records that uploads have reached `end`, even if the last offsets before it were missing.

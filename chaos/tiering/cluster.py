@@ -123,6 +123,18 @@ class Cluster:
         for node in self.nodes:
             node.wait_until_ready()
 
+    def add_region(self, name: str, options: str = "", has_bucket: bool = True) -> Node:
+        node = Node(self.folder, len(self.nodes) + 1, name)
+        node.key_file.touch(0o600)
+        node.key_file.write_text(new_master_key())
+        self.nodes.append(node)
+        self.format(node, f'advertise_peer = "{node.peer}"\nadvertise_client = "{node.endpoint}"')
+        self.nodes[0].run(f"region add {name} --config={node.config} {options}")
+        node.restart()
+        if has_bucket:
+            wait_until("the region has a bucket", lambda: node.metric("tier_store_usable"))
+        return node
+
     def replace(self, lost: Node) -> Node:
         lost.kill()
         node = Node(self.folder, self.nodes[-1].id + 1, lost.region)

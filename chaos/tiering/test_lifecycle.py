@@ -4,7 +4,7 @@ import shutil
 import subprocess
 import time
 
-from .cluster import Node, meridian_command, new_master_key
+from .cluster import meridian_command
 from .scenario import Scenario
 from .stream import EVENT_BYTES, NAME, Stream
 from .support import MIB, STEP_TIMEOUT, wait_until
@@ -37,17 +37,6 @@ class Lifecycle(Scenario):
 
     def wait_until_bucket_is_below(self, size):
         wait_until(f"the bucket has less than {size} bytes", lambda: sum(self.objects().values()) < size)
-
-    def add_region(self, name, options=""):
-        node = Node(self.cluster.folder, len(self.cluster.nodes) + 1, name)
-        node.key_file.touch(0o600)
-        node.key_file.write_text(new_master_key())
-        self.cluster.nodes.append(node)
-        self.cluster.format(node, f'advertise_peer = "{node.peer}"\nadvertise_client = "{node.endpoint}"')
-        self.cluster.nodes[0].run(f"region add {name} --config={node.config} {options}")
-        node.restart()
-        wait_until("the region has a bucket", lambda: node.metric("tier_store_usable"))
-        return node
 
     def test_trims_and_retention_erase_events(self):
         [node] = self.start("us")
@@ -103,10 +92,10 @@ class Lifecycle(Scenario):
         )
         # Mirroring could still send them from memory.
         us.restart()
-        eu = self.add_region("eu")
+        eu = self.cluster.add_region("eu")
         self.stream.wait_until_evicted(eu)
         self.assertGreater(eu.metric("tier_filled_bytes_total"), 2 * MIB)
-        ap = self.add_region("ap", "--from=now")
+        ap = self.cluster.add_region("ap", "--from=now")
         time.sleep(5)
         for source in ("us", "eu"):
             us.run(f"link pause {source} ap")
@@ -125,7 +114,7 @@ class Lifecycle(Scenario):
         us.run(f"stream update {NAME} --no-tiering")
         self.stream.publish(2 * MIB)
         skipped_bytes = self.stream.published_bytes
-        eu = self.add_region("eu", "--from=now")
+        eu = self.cluster.add_region("eu", "--from=now")
         self.stream.publish(2 * MIB)
         us.run(f"stream fill {NAME} --into=eu --wait")
         self.assertEqual(eu.metric("tier_filled_bytes_total") // MIB, skipped_bytes // MIB)

@@ -136,10 +136,11 @@ pub async fn run(args: Args) -> CommandOutcome {
         let forecast =
             Box::pin(meridian_backup::forecast_rejections(&plan, &client, &region_clients, timeout)).await;
         plan.expected_rejection_messages.extend(forecast.map_err(backup_error_to_failure)?);
+        plan.expected_rejection_messages.append(&mut plan.compaction_faults);
         return print_restore_plan(&plan, args.source.json);
     }
     check_retention_not_shorter(&plan)?;
-    let summary = meridian_backup::execute_restore(
+    let mut summary = meridian_backup::execute_restore(
         &plan,
         &client,
         &region_clients,
@@ -148,6 +149,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     )
     .await
     .map_err(backup_error_to_failure)?;
+    summary.rejection_messages.append(&mut plan.compaction_faults);
     let has_failed = !summary.damaged_streams.is_empty()
         || !summary.oversized_event_streams.is_empty()
         || !summary.rejection_messages.is_empty()

@@ -131,10 +131,12 @@ impl Horizon {
         !self.purge_before.is_empty()
     }
 
-    /// Whether the stream still has every tombstone that `base` has not copied.
+    /// Whether the stream still has every tombstone that `base` has not copied. An unchecked copy may have passed purged ones.
     pub fn can_continue(&self, base: &StreamEntry) -> bool {
         let copied = base.lane_positions().cursor(base.id);
-        self.purge_before.iter().all(|(lane, purged)| copied.next(lane.origin(), lane.partition) >= *purged)
+        self.purge_before.iter().all(|(lane, purged)| {
+            base.is_horizon_checked && copied.next(lane.origin(), lane.partition) >= *purged
+        })
     }
 
     /// Checks a copy up to `ends` that began at the horizon `initial`, and ended at this one.
@@ -175,6 +177,7 @@ mod tests {
         let end_position = LanePosition { next_offset: Offset(end), event_count: 1 };
         StreamEntry {
             lanes: vec![LaneEntry { lane: LANE, end_position, first_offset: None }],
+            is_horizon_checked: true,
             ..Default::default()
         }
     }
@@ -183,6 +186,8 @@ mod tests {
     fn backup_continues_only_if_no_later_tombstone_is_purged() {
         assert!(horizon(50, 10).can_continue(&entry_up_to(10)));
         assert!(!horizon(50, 11).can_continue(&entry_up_to(10)));
+        let unchecked = StreamEntry { is_horizon_checked: false, ..entry_up_to(10) };
+        assert!(!horizon(50, 10).can_continue(&unchecked) && Horizon::default().can_continue(&unchecked));
         assert!(!horizon(50, 1).can_continue(&StreamEntry::default()));
     }
 

@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_sdk::v1;
+use meridian_types::settings::{LogCompaction, Setting as _};
 use meridian_types::{Lane, Offset, RegionId};
 
+use crate::compaction::was_compacted;
 use crate::manifest::{GroupEntry, LaneEntry, StreamEntry};
 
 const NO_CUT_REASON: &str =
@@ -126,10 +128,37 @@ pub(crate) fn transactional_regions(entry: &StreamEntry) -> BTreeSet<RegionId> {
     marked.chain(entry.last_transaction_ms.keys().copied()).collect()
 }
 
+/// Whether a release before 0.4.0 has skipped offsets of a stream whose settings allow log compaction. Such a backup does
+/// not say whether they were compacted, or belonged to transactions.
+fn has_unchecked_holes(entry: &StreamEntry, compacts_by_default: bool) -> bool {
+    !entry.is_horizon_checked
+        && entry
+            .settings()
+            .is_ok_and(|settings| LogCompaction::applies(&settings.labels, compacts_by_default))
+        && !transactional_regions(entry).is_empty()
+}
+
+/// Returns the fault of an unchecked copy, if its settings or the `source` stream show that log compaction was active.
+pub(crate) fn unchecked_compaction_fault(entry: &StreamEntry, source: Option<&v1::Stream>) -> Option<String> {
+    let settings = source.filter(|row| was_compacted(row)).and_then(|row| row.settings.as_ref());
+    let compacts_by_default = settings.is_some_and(|settings| LogCompaction::get(&settings.labels).is_none());
+    has_unchecked_holes(entry, compacts_by_default).then(|| {
+        "a release before 0.4.0 backed up this compacted stream, so the backup may lack keys or revive deleted ones; \
+         create a new backup with this release".to_owned()
+})
+}
+
 /// Describes how the streams of a backup may be inconsistent, whichever release wrote it.
 pub(crate) fn inconsistency_messages(entries: &[StreamEntry]) -> Vec<String> {
     let mut messages = BTreeSet::new();
     for entry in entries.iter().filter(|entry| !entry.is_usage_stream()) {
+        if has_unchecked_holes(entry, true) {
+            messages.insert(format!(
+                "a release before 0.4.0 backed up {}; if the cluster already compacted that stream, the backup may lack \
+                 keys or revive deleted ones",
+                entry.qualified_name()
+            ));
+        }
         let has_transactions = !transactional_regions(entry).is_empty();
         for (recorded, needs_cut, risk) in [
             (&entry.inconsistency, has_transactions, "split transactions"),
@@ -153,6 +182,7 @@ mod tests {
     use meridian_types::{Origin, Partition, StreamId};
 
     use super::*;
+    use crate::manifest::encode_settings;
     use crate::pack::LanePosition;
     use crate::stream_cut::StreamCut;
 
@@ -230,6 +260,39 @@ mod tests {
         for (entry, count) in [(stream(10, &[]), 0), (stream(9, &[]), 1), (stream(9, &[("eu", 3)]), 2)] {
             assert_eq!(inconsistency_messages(&[StreamEntry { cut: None, ..entry.clone() }]).len(), count);
             assert!(inconsistency_messages(&[entry]).is_empty());
+        }
+    }
+
+    #[test]
+    fn reports_compacted_streams_that_an_earlier_release_has_copied() {
+        let settings = |opt_in: Option<bool>| {
+            let mut settings = v1::StreamSettings::default();
+            settings.labels.insert("kafka.cleanup.policy".to_owned(), "compact".to_owned());
+            if let Some(is_on) = opt_in {
+                LogCompaction(is_on).set(&mut settings.labels);
+            }
+            settings
+        };
+        let source = |opt_in| v1::Stream {
+            settings: Some(settings(opt_in)),
+            compaction: Some(v1::LogCompactionStatus { generation: 1, ..Default::default() }),
+            ..Default::default()
+        };
+        for (case, event_count, opt_in, source, expected) in [
+            ("no holes", 10, Some(true), None, (false, false)),
+            ("opted out", 5, Some(false), None, (false, false)),
+            ("opted in", 5, Some(true), None, (true, true)),
+            ("unknown source", 5, None, None, (true, false)),
+            ("opted in after the backup", 5, None, Some(source(Some(true))), (true, false)),
+            ("compacted by default", 5, None, Some(source(None)), (true, true)),
+        ] {
+            let warns_and_fails = |is_horizon_checked| {
+                let encoded_settings = encode_settings(&settings(opt_in));
+                let entry = StreamEntry { encoded_settings, is_horizon_checked, ..stream(event_count, &[]) };
+                let fails = unchecked_compaction_fault(&entry, source.as_ref()).is_some();
+                (!inconsistency_messages(&[entry]).is_empty(), fails)
+            };
+            assert_eq!([false, true].map(warns_and_fails), [expected, (false, false)], "{case}");
         }
     }
 }

@@ -363,6 +363,7 @@ pub async fn create_backup(
         }
         copied_entry.cut = cut;
         copied_entry.is_compacting = is_compacting(&row);
+        copied_entry.is_horizon_checked = true;
         copied_entry.events_outside_cut = Box::pin(archive.count_events_outside_cut(&copied_entry)).await?;
         summary.new_event_count += added_events.saturating_sub(copied_entry.events_outside_cut);
         record_layout(&mut copied_entry, &row);

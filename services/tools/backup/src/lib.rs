@@ -63,6 +63,7 @@ mod staleness;
 mod stream_copier;
 mod stream_cut;
 mod survival;
+mod survivors;
 mod tenant_cut;
 mod tenant_settings;
 mod usage;

@@ -288,6 +288,9 @@ pub(crate) struct StreamEntry {
     /// Whether log compaction was active.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_compacting: bool,
+    /// Whether the copy was checked against log compaction. Releases before 0.4.0 drop this field when they continue it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_horizon_checked: bool,
 }
 
 fn is_zero(count: &u64) -> bool {

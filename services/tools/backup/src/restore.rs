@@ -98,6 +98,8 @@ pub struct RestorePlan {
     pub gap_messages: Vec<String>,
     /// Describes how the backup may be inconsistent.
     pub inconsistencies: Vec<String>,
+    /// Names the compacted streams that may lack keys or revive deleted ones. They are restored nevertheless.
+    pub compaction_faults: Vec<String>,
     /// The regions of the regional groups, and the destinations of the links to pause.
     pub regions_to_connect: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
@@ -632,8 +634,16 @@ pub async fn plan_restore(
         .map(|group| group.region.clone())
         .chain(paused_links.map(|link| link.region.clone()))
         .collect();
+    let restored = manifest.streams.iter().zip(&streams).filter(|(_, plan)| plan.state.is_restorable());
+    let compaction_faults = restored
+        .filter_map(|(entry, _)| {
+            let fault = crate::consistency::unchecked_compaction_fault(entry, None)?;
+            Some(format!("{}: {fault}", entry.qualified_name()))
+        })
+        .collect();
     Ok(RestorePlan {
         streams,
+        compaction_faults,
         group_count: iter_groups().count(),
         gap_messages: manifest.gap_messages(),
         inconsistencies: crate::consistency::inconsistency_messages(&manifest.streams),

@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_sdk::{Client, LaneRange, SdkError, v1};
-use meridian_types::{Lane, Offset, RegionId, StreamId};
+use meridian_types::{Offset, RegionId, StreamId};
 
 use crate::archive::Archive;
 use crate::compaction::Horizon;
+use crate::consistency::unchecked_compaction_fault;
 use crate::create::tenant_client;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::has_late_event_header;
 use crate::pack::{LaneKey, LanePositions, PackedBatch};
+use crate::survivors::SurvivorComparison;
 use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback};
 
 /// The result of verifying a backup.
@@ -78,7 +80,7 @@ pub async fn verify_backup(
     };
     for (index, entry) in manifest.streams.iter().enumerate() {
         let mut range_hasher = match &mut cluster {
-            Some(cluster) => cluster.hasher_for_stored_ranges(entry).await?,
+            Some(cluster) => cluster.hasher_for_stored_ranges(entry, idle_timeout).await?,
             None => RangeHasher::default(),
         };
         let mut findings = Vec::new();
@@ -100,6 +102,7 @@ pub async fn verify_backup(
                         report.event_count += u64::from(batch.event_count);
                         report.bytes_read += batch.bytes.len() as u64;
                         range_hasher.add(&batch);
+                        range_hasher.survivors.compare(&batch)?;
                     }
                     Err(reason) => findings.push(format!("backup file {}: {reason}", pack_index + 1)),
                 }
@@ -122,6 +125,8 @@ pub async fn verify_backup(
         if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_event_count) {
             *matched_events += cluster.compare_range_digests(entry, range_hasher, &mut findings).await?;
         }
+        let source = cluster.as_ref().and_then(|cluster| cluster.streams_by_id.get(&entry.id));
+        findings.extend(unchecked_compaction_fault(entry, source.map(|(_, _, row)| row)));
         let stream = format!("{}/{}", entry.tenant, entry.name);
         report
             .stream_problems
@@ -179,9 +184,12 @@ impl LiveCluster {
         Ok(Self { streams_by_id, regions: manifest.regions.clone() })
     }
 
-    /// Returns a hasher that covers only those offset ranges of the stream that this region still stores, and
-    /// has not compacted.
-    async fn hasher_for_stored_ranges(&mut self, entry: &StreamEntry) -> Result<RangeHasher, BackupError> {
+    /// Returns a hasher that covers only those offset ranges of the stream that this region still stores.
+    async fn hasher_for_stored_ranges(
+        &mut self,
+        entry: &StreamEntry,
+        idle_timeout: Duration,
+    ) -> Result<RangeHasher, BackupError> {
         let Some((client, name, row)) = self.streams_by_id.get(&entry.id) else {
             return Ok(RangeHasher::default());
         };
@@ -197,15 +205,23 @@ impl LiveCluster {
             }
         };
         let horizon = Box::pin(Horizon::read(client, row)).await?;
+        let survivors =
+            Box::pin(SurvivorComparison::read(client, name, entry, &horizon, idle_timeout)).await?;
         let stored_ranges = lane_extents.into_iter().map(|extent| {
             (extent.lane.into(), (extent.start.max(horizon.compact_before(extent.lane.into())), extent.end))
         });
         Ok(RangeHasher {
             stored_ranges: stored_ranges.collect(),
+            survivors,
             is_home_stream: entry.is_home_stream(),
             hashed_ranges: Vec::new(),
             last_range_index: HashMap::new(),
         })
+    }
+
+    fn describe_lane(&self, lane: LaneKey) -> String {
+        let region = self.regions.get(&lane.region).cloned().unwrap_or_else(|| lane.origin().to_string());
+        format!("partition {} from {region}", lane.partition)
     }
 
     /// Compares the hashes of the backup's offset ranges with the live region's digests of the same ranges. Returns the
@@ -223,18 +239,19 @@ impl LiveCluster {
             end: hashed_range.end_offset,
         };
         let ranges: Vec<LaneRange> = range_hasher.hashed_ranges.iter().map(to_lane_range).collect();
+        for (lane, offset) in &range_hasher.survivors.first_differences {
+            let lane = self.describe_lane(*lane);
+            findings.push(format!("offset {offset} of {lane} differs from the event in the cluster"));
+        }
+        let (mut matched_events, mut mismatches) = (range_hasher.survivors.matched_event_count, Vec::new());
         if ranges.is_empty() {
-            return Ok(0);
+            return Ok(matched_events);
         }
         let digests = client.admin().batch_digests(name, &ranges, &|_| {}).await;
-        let (mut matched_events, mut mismatches) = (0, Vec::new());
         for (hashed_range, digest) in range_hasher.hashed_ranges.into_iter().zip(digests) {
-            let Lane { partition, origin, .. } = hashed_range.lane.to_lane(entry.id);
-            let region = self.regions.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
-            let range_description = format!(
-                "offsets {} to {} of partition {partition} from {region}",
-                hashed_range.first_offset, hashed_range.end_offset
-            );
+            let lane = self.describe_lane(hashed_range.lane);
+            let range_description =
+                format!("offsets {} to {} of {lane}", hashed_range.first_offset, hashed_range.end_offset);
             match digest {
                 Ok(digest) if digest.blake3 == *hashed_range.hasher.finalize().as_bytes() => {
                     matched_events += digest.events
@@ -276,8 +293,9 @@ impl LiveCluster {
 /// Hashes those batches of a backup whose offsets the region still stores, for comparison with the region.
 #[derive(Default)]
 struct RangeHasher {
-    /// The offset range that the region stores of each lane.
+    /// The uncompacted offset range that the region stores of each lane.
     stored_ranges: HashMap<LaneKey, (Offset, Offset)>,
+    survivors: SurvivorComparison,
     is_home_stream: bool,
     hashed_ranges: Vec<HashedRange>,
     /// The index in `hashed_ranges` of each lane's last range.

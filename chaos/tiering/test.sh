@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Tests tiered storage with real nodes and a real SeaweedFS: `test.sh capacity|faults|healing|lifecycle [UNITTEST OPTION…]`.
+# Tests tiered storage with real nodes and a real SeaweedFS: `test.sh SUITE [UNITTEST OPTION…]`.
 # Needs $MERIDIAN_BIN. The tests get their own namespaces, so they reach no network, and leave no process or mount behind.
 set -euo pipefail
-suite=${1:?usage: test.sh capacity|faults|healing|lifecycle [-k PATTERN]}
+suite=${1:?usage: test.sh capacity|faults|healing|lifecycle|recovery [-k PATTERN]}
 MERIDIAN_BIN=$(realpath "${MERIDIAN_BIN:?}")
 cd "$(dirname "$0")/../.."
 

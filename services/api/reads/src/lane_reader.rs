@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use meridian_batch::TransactionMarker;
 use meridian_storage::index::TransactionStatus;
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 use meridian_types::{Lane, Offset, StreamId};
@@ -112,7 +113,14 @@ impl LaneReader<'_> {
         // gap.
         let skips_outcome_search =
             self.read_mode == ReadMode::Committed && !(has_unknown_outcome() && has_gaps());
-        let mode = if skips_outcome_search { ReadMode::Uncommitted } else { self.read_mode };
+        // Every reader needs the lost events that another region has recovered from its bucket.
+        let reports_loss =
+            |batch: &LaneBatch| batch.hole_len > 0 && batch.marker() == Some(TransactionMarker::LOST_EVENTS);
+        let mode = match self.read_mode {
+            _ if skips_outcome_search => ReadMode::Uncommitted,
+            ReadMode::Uncommitted if batches.iter().any(reports_loss) && has_gaps() => ReadMode::Committed,
+            mode => mode,
+        };
         let gap = split_at_gap(&mut batches, self.start_offset, end, mode);
         Ok(Some(((batches, end, memory), gap)))
     }

@@ -15,6 +15,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::context::{Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
+use crate::history::find_skipped_divergence;
 use crate::order_lanes::{is_order_lane, order_lanes_to_heal};
 use crate::plan::ranges::{first_stored_offset, possible_gaps, ranges_of};
 use crate::plan::retention::{age_cutoff, skipped_before};
@@ -314,7 +315,7 @@ async fn find_missing_ranges(
                 && reads.has_live_origin(**lane)
                 && local_ends.get(*lane) < Some(&tier.end)
         });
-    let lag = unmirrored
+    let mut lag = unmirrored
         .map(|(lane, _)| TierError::SourceUnavailable(*lane, "this region's mirror is behind".into()));
     for extent in extents {
         let lane = extent.lane;
@@ -326,6 +327,11 @@ async fn find_missing_ranges(
                 .into_iter()
                 .map(|range| (lane, range)),
         );
+        let divergence = Box::pin(find_skipped_divergence(context, lane, &tier, extent.end_offset)).await;
+        if !matches!(divergence, Ok(None)) {
+            lag = Some(divergence.err().unwrap_or(TierError::Conflict));
+            continue;
+        }
         for mut untiered in subtract_ranges(Some(uploaded_end..extent.end_offset), &covered) {
             let starts: BTreeSet<_> = recorded
                 .iter()

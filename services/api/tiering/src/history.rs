@@ -5,9 +5,12 @@
 use meridian_batch::{BatchView, TransactionMarker};
 use meridian_metadata::catalog::TierLane;
 use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::log_ends::scan_rows;
 use meridian_reads::tier::errors::is_tier_error;
+use meridian_storage::partition_barrier::BarrierRowKind;
 use meridian_types::{Lane, Offset};
 
+use crate::context::TierContext;
 use crate::edit::TierEdit;
 use crate::error::TierError;
 use crate::pieces::longest_prefix;
@@ -21,9 +24,11 @@ pub(crate) async fn truncate_if_diverged(
     lane_end: Offset,
 ) -> Result<bool, TierError> {
     let (context, Some(tier)) = (edit.context, edit.row().lanes.get(&lane)) else { return Ok(false) };
-    let Some(offset) = find_divergence(LaneSource::in_region(context, lane), tier, lane_end).await? else {
-        return Ok(false);
-    };
+    let mut divergence = Box::pin(find_skipped_divergence(context, lane, tier, lane_end)).await?;
+    if divergence.is_none() {
+        divergence = find_divergence(LaneSource::in_region(context, lane), tier, lane_end).await?;
+    }
+    let Some(offset) = divergence else { return Ok(false) };
     let pieces = edit.manifest().pieces_by_lane().remove(&lane).unwrap_or_default();
     let kept = longest_prefix(context.access().store(), &pieces, |prefix| prefix.end <= offset).await?;
     let events = tier.events.saturating_sub(kept.map_or(0, |kept| kept.events));
@@ -39,6 +44,36 @@ pub(crate) async fn truncate_if_diverged(
     Ok(true)
 }
 
+/// Compares a mirror's tier with the origin, if the mirror may have been repaired and has skipped tiered offsets. Reads in
+/// this region would return the tier's own batches for those. Unless the result is `Ok(None)`, the tier must not grow.
+pub(crate) async fn find_skipped_divergence(
+    context: &TierContext,
+    lane: Lane,
+    tier: &TierLane,
+    lane_end: Offset,
+) -> Result<Option<Offset>, TierError> {
+    let (catalog, reads) = (context.catalog(), context.gateway.reads());
+    let era = catalog.era_of(lane);
+    if lane.origin.region == context.region() || tier.is_empty() || era <= tier.end.era() {
+        return Ok(None);
+    }
+    let gaps = context.gateway.region().gaps().all_gaps().into_iter();
+    let skipped_end =
+        gaps.filter(|gap| gap.lane == lane && gap.start_offset < tier.end).map(|gap| gap.end_offset).max();
+    let Some((skipped_end, shard)) = skipped_end.zip(catalog.shard_of(lane)) else { return Ok(None) };
+    let mut result = Ok(None);
+    for node in reads.nodes_in(|region| region == lane.origin.region) {
+        result = find_divergence(LaneSource { reads, lane, node: Some(node) }, tier, lane_end).await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    let Some(offset) = result?.filter(|offset| *offset < skipped_end) else { return Ok(None) };
+    // A mirror receives the fence only after its rewind, and so after the repair has published its events again.
+    let fences = scan_rows(reads, None, shard, BarrierRowKind::EraFence.key(lane.stream, era)).await?;
+    if fences.is_empty() { Err(TierError::StaleHistory(lane, tier.end)) } else { Ok(Some(offset)) }
+}
+
 async fn find_divergence(
     source: LaneSource<'_>,
     tier: &TierLane,
@@ -50,7 +85,7 @@ async fn find_divergence(
         let Some(last) = end.0.checked_sub(1).map(Offset) else { break };
         let batch = match source.batch_at(last).await {
             // The offset is evicted, so the replica has nothing to compare.
-            Err(error) if is_tier_error(&error) => break,
+            Err(error) if is_tier_error(&error) && source.node.is_none() => break,
             result => result?,
         };
         let Some(batch) = batch.filter(|batch| batch.previous_end() <= last) else { break };

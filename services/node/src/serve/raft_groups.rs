@@ -184,7 +184,6 @@ impl RaftGroups {
             peers: node.client_request_dialer.clone(),
             clock: clock.clone(),
         });
-        self.tasks.spawn(meridian_region::run_late_frame_recovery(node.region.clone()));
         self.tasks.spawn(meridian_region::watch_draining_nodes(node.region.clone()));
         self.tasks.spawn(meridian_region::adopt_majority_starts(node.region.clone()));
         self.tasks.spawn(run_region_restores(node.region.clone()));

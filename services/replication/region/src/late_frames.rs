@@ -19,6 +19,7 @@ use crate::log_copies::{Survey, survey_logs};
 use crate::refill::{Refill, RefillFailure};
 use crate::region::Region;
 use crate::saved_tails::{NodeTails, SURVEY_TIMEOUT, list_remote_tails, read_remote_tail};
+use crate::tier_recovery::{TieredHlcLookup, build_recovery_markers, count_uncontradicted};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A complete shard is checked again after this time, because `meridian disk salvage` may have added a tail.
@@ -35,6 +36,8 @@ enum LateFramesError {
         "node {0} cannot supply its file volume/{1}; if this persists, delete the file to abandon its events"
     )]
     UnreadableTail(NodeId, String),
+    #[error("cannot compare saved writes with the bucket: {0}")]
+    Bucket(String),
     #[error(transparent)]
     Copy(#[from] RefillFailure),
     #[error(transparent)]
@@ -42,7 +45,7 @@ enum LateFramesError {
 }
 
 /// Completes the past shards that this node leads. Never returns.
-pub async fn run_late_frame_recovery(region: Region) {
+pub async fn run_late_frame_recovery(region: Region, find_tiered_hlc: TieredHlcLookup) {
     let mut completed_at: BTreeMap<ShardId, Instant> = BTreeMap::new();
     let mut logged_errors: BTreeSet<String> = BTreeSet::new();
     loop {
@@ -58,7 +61,7 @@ pub async fn run_late_frame_recovery(region: Region) {
         let (tails, survey) = Box::pin(survey_cluster(&region, cluster, &shards)).await;
         for (replica, epoch) in &replicas {
             let refill = Refill { region: &region, cluster, replica, epoch: *epoch };
-            match Box::pin(complete_shard(&refill, &tails, &survey)).await {
+            match Box::pin(complete_shard(&refill, &tails, &survey, &find_tiered_hlc)).await {
                 Ok(()) => _ = completed_at.insert(replica.id, Instant::now()),
                 Err(error) if logged_errors.insert(error.to_string()) => {
                     tracing::info!(shard = %replica.id, %error, "cannot finish the search for events from before the region's restore; retrying");
@@ -113,6 +116,7 @@ async fn complete_shard(
     refill: &Refill<'_>,
     tails: &TailsByNode,
     survey: &Survey,
+    find_tiered_hlc: &TieredHlcLookup,
 ) -> Result<(), LateFramesError> {
     let (shard, catalog) = (refill.replica.id, refill.cluster.catalog.state());
     if let Some(copies) = survey.copies.get(&shard) {
@@ -123,7 +127,13 @@ async fn complete_shard(
     let tails = order_tails(shard, refill.region.0.identity.node, tails, survey, may_store)
         .map_err(|nodes| LateFramesError::Awaited(listed(nodes)))?;
     for (node, tail) in &tails {
-        append_tail(refill, *node, *tail).await?;
+        append_tail(refill, *node, *tail, find_tiered_hlc).await?;
+    }
+    let markers =
+        build_recovery_markers(refill.region, &catalog, refill.replica, refill.cluster.clock.now()).await?;
+    if !markers.is_empty() {
+        tracing::warn!(%shard, lanes = markers.len(), "recovering events that only a bucket has");
+        refill.append(markers).await?;
     }
     let progress = refill.replica.progress();
     if progress.leader_epoch != Some(refill.epoch) || progress.majority_durable_seq < progress.appended_seq {
@@ -164,13 +174,21 @@ fn order_tails(
     if awaited.is_empty() { Ok(tails) } else { Err(awaited) }
 }
 
-async fn append_tail(refill: &Refill<'_>, node: NodeId, tail: SavedTail) -> Result<(), LateFramesError> {
+async fn append_tail(
+    refill: &Refill<'_>,
+    node: NodeId,
+    tail: SavedTail,
+    find_tiered_hlc: &TieredHlcLookup,
+) -> Result<(), LateFramesError> {
     let mut position = 0;
     while refill.replica.progress().appended_seq < tail.end.seq {
         let frames = read_remote_tail(refill.region, node, tail, position).await;
-        let frames = frames.ok_or_else(|| LateFramesError::UnreadableTail(node, tail.file_name()))?;
+        let mut frames = frames.ok_or_else(|| LateFramesError::UnreadableTail(node, tail.file_name()))?;
         position += frames.iter().map(Frame::encoded_len).sum::<usize>() as u64;
-        match refill.append(frames).await {
+        let count = count_uncontradicted(&frames, find_tiered_hlc).await;
+        let replaced = frames.split_off(count.map_err(|error| LateFramesError::Bucket(error.to_string()))?);
+        let result = if frames.is_empty() { Ok(()) } else { refill.append(frames).await };
+        match result.and(replaced.is_empty().then_some(()).ok_or(RefillError::Diverged)) {
             Err(RefillError::Diverged) => {
                 tracing::warn!(shard = %tail.shard, %node, "discarding saved writes that do not continue the shard's log");
                 break;

@@ -58,6 +58,7 @@ mod stop_states;
 #[cfg(test)]
 mod tests_support;
 pub mod tier_coverage;
+pub mod tier_recovery;
 
 pub use agent::RegionAgent;
 pub use auto_restore::{

@@ -6,6 +6,7 @@
 mod effects;
 mod evicted;
 mod selection;
+mod spanning;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

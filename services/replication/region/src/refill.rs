@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::DroppedFramesHandler as _;
 use meridian_mirror::is_compacted_checkpoint;
 use meridian_shard::{LogCopy, RefillError, RefillStep, ShardHandle};
@@ -15,6 +16,7 @@ use crate::gap_recorder::GapRecorder;
 use crate::inputs::ClusterAccess;
 use crate::log_copies::{read_remote_log, survey_logs};
 use crate::region::Region;
+use crate::tier_recovery::lanes_behind_buckets;
 
 const MAX_PADDING_FRAMES_PER_STEP: u64 = 4096;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -302,19 +304,47 @@ pub(crate) async fn refill_sole_replica(
         let refill = Refill { region, cluster, replica, epoch };
         let local_end = refill.local_log().await?.end;
         copies.retain(|_, copy| copy.committed_seq > local_end.seq && copy.end > local_end);
-        let Some(used_epoch) = copies.values().map(|copy| LeaderEpoch(copy.end.epoch.0)).max() else {
-            return Ok(epoch);
-        };
-        // A placement that was rolled back with the disk repeats epochs.
-        if used_epoch >= epoch {
-            return Ok(used_epoch.next());
+        if let Some(used_epoch) = copies.values().map(|copy| LeaderEpoch(copy.end.epoch.0)).max() {
+            // A placement that was rolled back with the disk repeats epochs.
+            if used_epoch >= epoch {
+                return Ok(used_epoch.next());
+            }
+            tracing::warn!(%shard, "another region has frames that this node's disk has lost; copying them back");
+            refill.run(copies, true).await.inspect_err(|error| {
+                tracing::error!(%shard, %error, "failed to copy the lost frames back; will retry");
+            })?;
         }
-        tracing::warn!(%shard, "another region has frames that this node's disk has lost; copying them back");
-        refill.run(copies, true).await.map(|()| epoch).inspect_err(|error| {
-            tracing::error!(%shard, %error, "failed to copy the lost frames back; will retry");
-        })
+        // A shard restore needs all nodes.
+        if progress.is_unsure && survey.unreachable_nodes.is_empty() && !catalog.tiers().is_empty() {
+            Box::pin(restore_if_behind_buckets(&refill)).await?;
+        }
+        Ok(epoch)
     });
     once.get_or_try_init(|| refill).await.ok().copied()
+}
+
+/// Starts a shard restore, and fails, if a sole replica would otherwise reuse the offsets of tiered events.
+async fn restore_if_behind_buckets(refill: &Refill<'_>) -> Result<(), RefillFailure> {
+    let (region, shard, catalog) = (refill.region, refill.replica.id, &refill.cluster.catalog);
+    if catalog.read_barrier(RESTART_SURVEY_TIMEOUT).await.is_err() {
+        return Ok(());
+    }
+    let catalog = catalog.state();
+    if lanes_behind_buckets(region, &catalog, shard).await?.is_empty() {
+        return Ok(());
+    }
+    // The log can have the events in frames that are not applied yet.
+    refill.apply(RefillStep::Begin { commits_log: true }).await?;
+    if lanes_behind_buckets(region, &catalog, shard).await?.is_empty() {
+        return Ok(());
+    }
+    tracing::warn!(%shard, "a bucket has events that this node's disk has lost; restoring the shard");
+    let (restorer, latest_epoch) = (region.0.identity.node, refill.epoch);
+    let change = PlacementChange::RestoreShard { shard, latest_epoch, members: vec![restorer], restorer };
+    if let Err(error) = region.request_placement_changes(vec![change]).await {
+        tracing::warn!(%shard, %error, "cannot start the shard's restore; will retry");
+    }
+    Err(RefillError::Interrupted.into())
 }
 
 #[cfg(test)]

@@ -9,13 +9,15 @@ use std::time::Duration;
 use futures::future::join_all;
 use meridian_metadata::ProposeError;
 use meridian_metadata::catalog::{Catalog, CatalogChange, Command, PastIncarnation, RestoreRegion};
-use meridian_types::{NodeId, Origin, Seq, listed};
+use meridian_types::{NodeId, Origin, Seq, ShardId, listed};
 
 use crate::auto_restore::survey_surviving_data;
 use crate::inputs::ClusterAccess;
 use crate::kept_frames::{SurvivingLog, choose_kept_frames};
+use crate::log_copies::read_remote_log;
 use crate::region::Region;
 use crate::sealed_logs::seal_remote_logs;
+use crate::tier_recovery::last_tiered_hlc;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -78,7 +80,8 @@ pub async fn seal_region(
         }
     }
     check_not_awaited(&silent_nodes)?;
-    let kept = summarise_kept_frames(&catalog, origin, &logs_by_shard, &silent_nodes)?;
+    let outdated = Box::pin(find_outdated_tails(region, cluster, origin, &logs_by_shard)).await;
+    let kept = summarise_kept_frames(&catalog, origin, &logs_by_shard, &silent_nodes, &outdated)?;
     let (mut past_incarnations, unreachable_nodes) = survey_surviving_data(
         &catalog,
         &pending.restore,
@@ -103,11 +106,36 @@ fn is_lost_mirror(catalog: &Catalog, node: NodeId, origin: Origin) -> bool {
             || catalog.pending_restores().any(|pending| pending.restore.lost_nodes.contains(&node)))
 }
 
+/// Returns the shards whose uncommitted frames are older than their tiered events. A later leader may have replaced those
+/// frames, so they become a saved tail, which is compared with the bucket.
+async fn find_outdated_tails(
+    region: &Region,
+    cluster: &ClusterAccess,
+    origin: Origin,
+    logs_by_shard: &BTreeMap<u32, Vec<SurvivingLog>>,
+) -> Vec<ShardId> {
+    let (catalog, mut lookups) = (cluster.catalog.state(), Vec::new());
+    for shard in catalog.shards_of(origin) {
+        let logs = logs_by_shard.get(&u32::from(shard.no.0)).into_iter().flatten();
+        if let Some(SurvivingLog { node, outline, .. }) = logs.max_by_key(|log| log.outline.end())
+            && outline.committed_seq < outline.end().seq
+            && let Some(tiered_hlc) = last_tiered_hlc(&catalog, shard)
+        {
+            lookups.push(async move {
+                let frames = read_remote_log(region, cluster, *node, shard, outline.end().seq).await;
+                frames.is_none_or(|frames| frames[0].header.hlc < tiered_hlc).then_some(shard)
+            });
+        }
+    }
+    join_all(lookups).await.into_iter().flatten().collect()
+}
+
 fn summarise_kept_frames(
     catalog: &Catalog,
     origin: Origin,
     logs_by_shard: &BTreeMap<u32, Vec<SurvivingLog>>,
     silent_nodes: &[NodeId],
+    outdated_tails: &[ShardId],
 ) -> Result<PastIncarnation, RegionRestoreError> {
     let region_of = |node: NodeId| catalog.node(node).map(|row| row.region);
     let mut seqs_by_node: BTreeMap<NodeId, BTreeMap<(Origin, u32), Seq>> = BTreeMap::new();
@@ -118,8 +146,9 @@ fn summarise_kept_frames(
             .iter()
             .filter_map(|node| region_of(*node))
             .any(|id| catalog.may_store_shard(id, shard.no));
-        let kept = choose_kept_frames(logs, is_complete).map_err(RegionRestoreError::MirrorBusy)?;
-        if kept.defers_unproven_frames {
+        let kept = choose_kept_frames(logs, is_complete && !outdated_tails.contains(&shard))
+            .map_err(RegionRestoreError::MirrorBusy)?;
+        if kept.defers_unproven_frames && !is_complete {
             tracing::warn!(%shard, nodes = listed(silent_nodes), "the shard's last writes are recovered only once these \
              nodes have returned or been removed");
         }

@@ -8,6 +8,7 @@ use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix, w
 use meridian_metadata::catalog::lanes_in_shard;
 use meridian_reads::log_ends::scan_rows;
 use meridian_region::KnownEndsLookup;
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Origin, Partition, ShardId, StreamId, TenantId};
 
 use super::cut::journal_shard;
@@ -46,7 +47,7 @@ async fn find_known_ends(admin: Admin, shard: ShardId) -> Result<BTreeMap<Lane, 
     let tiers = catalog.event_storing_regions().flat_map(|region| catalog.tiers().in_region(region.id));
     for (lane, tiered) in tiers.filter(|tier| !catalog.is_restoring(tier.stream)).flat_map(|tier| &tier.lanes)
     {
-        if catalog.shard_of(*lane) == Some(shard) {
+        if lane.partition != ORDER_PARTITION && catalog.shard_of(*lane) == Some(shard) {
             ends.entry(*lane).or_insert(tiered.end);
         }
     }

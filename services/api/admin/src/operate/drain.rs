@@ -127,7 +127,9 @@ pub(crate) async fn local_log_ends(
         logs.push((shard.id, end, durable));
     }
     let reader = admin.shard_host().reader();
+    let (local_region, catalog, now) = (admin.region().clone(), state.clone(), admin.reads().clock().now());
     let (open_transactions, lanes) = run_blocking(move || {
+        meridian_region::tier_recovery::record_recovery_gaps(&local_region, &catalog, now)?;
         let lanes = if lanes_of.is_some() { reader.all_lanes()? } else { Vec::new() };
         Ok((reader.open_transactions()?, lanes))
     })

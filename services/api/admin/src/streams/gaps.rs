@@ -5,12 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use meridian_region::tier_recovery::record_recovery_gaps;
 use meridian_region::{Gap, GapCause, GapStatus};
 use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 
 use crate::admin::Admin;
+use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::remote_ranges::RemoteOffsetRange;
 use meridian_transport::metrics::RegionLabel;
 use meridian_transport::pages::PageCapacity;
@@ -72,6 +74,13 @@ impl Admin {
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
+            let (region, catalog, now) =
+                (self.region().clone(), self.catalog().state(), self.reads().clock().now());
+            if !catalog.tiers().is_empty()
+                && let Err(error) = run_blocking(move || record_recovery_gaps(&region, &catalog, now)).await
+            {
+                tracing::debug!(%error, "cannot look for gaps after a restore; retrying");
+            }
             let mut gaps_by_stream: BTreeMap<StreamId, Vec<Gap>> = BTreeMap::new();
             for (gap, _) in self.reads().active_gaps() {
                 gaps_by_stream.entry(gap.lane.stream).or_default().push(gap);

@@ -3,10 +3,12 @@
 //! Segments have no frame headers, so every region, with or without a bucket, hashes such a stream's batches. It takes
 //! them from the bucket wherever that has them, bypassing the caches, and so finds every lost or corrupt object.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use meridian_batch::{BatchError, clear_transactional_flag};
+use meridian_batch::{BatchError, TransactionMarker, clear_transactional_flag};
+use meridian_region::tier_coverage::{intersect_ranges, ranges_tiered_elsewhere};
 use meridian_segments::{Seek, SegmentStore};
 use meridian_shard::{DigestTotals, LaneDigest, LaneRange};
 use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp};
@@ -75,6 +77,7 @@ async fn digest_range(
         match read_stored_batches(reads, store, lane, hasher.next, end).await {
             Ok(batches) if batches.is_empty() => break,
             Ok(batches) => {
+                hasher.digest.first_damage = find_recovery_gap(reads, lane, hasher.next..end, &batches);
                 let add_batches = move || {
                     if let Err(error) = batches.iter().try_for_each(|batch| hasher.add(batch)) {
                         hasher.digest.first_damage = Some((hasher.next, error.to_string()));
@@ -92,6 +95,23 @@ async fn digest_range(
         progress.set_progress(part, DigestTotals { event_count, bytes });
     }
     Ok(hasher.finish())
+}
+
+/// Describes the first events in `range` that `batches` report as lost, although another region's bucket has them.
+fn find_recovery_gap(
+    reads: &ReadRouter,
+    lane: Lane,
+    range: Range<Offset>,
+    batches: &[LaneBatch],
+) -> Option<(Offset, String)> {
+    let markers = batches.iter().filter(|batch| batch.marker() == Some(TransactionMarker::LOST_EVENTS));
+    let holes =
+        markers.map(|marker| marker.previous_end().max(range.start)..marker.base_offset.min(range.end));
+    let region = reads.shard_host().local_origin().region;
+    let missing = intersect_ranges(holes, &ranges_tiered_elsewhere(&reads.catalog().state(), lane, region));
+    let message = "this region lacks events that a restore recovered from another region's bucket; it copies them \
+                   once it has a bucket of its own";
+    missing.first().map(|missing| (missing.start, message.to_owned()))
 }
 
 /// Returns the region's next consecutive batches, whether or not readers may see them.

@@ -1,10 +1,11 @@
-//! Adds the bucket's offsets to the extents and time lookups of the volume. Only a lookup by time reads the bucket.
+//! Adds the bucket's offsets to the extents and time lookups of the volume. Only lookups of times read the bucket.
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_metadata::catalog::TierLane;
+use meridian_region::tier_recovery::TieredHlcLookup;
 use meridian_storage::index::LaneState;
-use meridian_types::{Lane, Offset, StreamId, Timestamp};
-use meridian_wire::ApiError;
+use meridian_types::{Hlc, Lane, Offset, StreamId, Timestamp};
+use meridian_wire::{ApiError, Reason};
 
 use super::catalog_sync::ExplainedLosses;
 use super::chunks::TieredLane;
@@ -104,6 +105,28 @@ async fn find_earlier_offset(
             losses.check(lane, local)?;
         }
         return Ok(None);
+    }
+}
+
+/// A lost object has no batches, so that it does not hold up a recovery.
+pub fn tiered_hlc_lookup(reads: ReadRouter) -> TieredHlcLookup {
+    Box::new(move |lane, offset| Box::pin(find_tiered_hlc(reads.clone(), lane, offset)))
+}
+
+async fn find_tiered_hlc(reads: ReadRouter, lane: Lane, offset: Offset) -> Result<Option<Hlc>, ApiError> {
+    loop {
+        let tiered = TieredLane::open(&reads, &reads.catalog().state(), lane, offset, offset.plus(1))?;
+        let Some(tiered) = tiered else { return Ok(None) };
+        match tiered.read(offset, offset.plus(1), 1).await {
+            Ok(batches) => {
+                let batch = batches.first().filter(|batch| batch.base_offset <= offset && !batch.is_filler());
+                return Ok(batch.map(|batch| Hlc(batch.hlc)));
+            }
+            Err(error) => match tiered.retry_if_replaced(offset, Timestamp(0), error) {
+                Err(error) if error.reason == Reason::Damaged => return Ok(None),
+                result => result?,
+            },
+        }
     }
 }
 

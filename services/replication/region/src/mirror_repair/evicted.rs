@@ -4,18 +4,24 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use meridian_batch::BatchView;
 use meridian_metadata::catalog::Catalog;
 use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Hlc, Lane, NodeId, Offset, RegionId, Seq, StreamId};
 use meridian_wire::{ApiError, v1};
 use v1::mirror_repair::Phase;
 
+use super::spanning::{must_publish, track_transaction};
 use crate::batch_outcome::BatchOutcome;
 
 const MAX_BYTES_PER_READ: u64 = 1 << 20;
+/// How long before the divergence the search for open transactions starts: four times their default maximum timeout.
+const TRANSACTION_SEARCH_MS: u64 = 3_600_000;
 
 /// A batch from a node's volume or from its region's bucket.
 #[derive(Clone)]
@@ -65,7 +71,7 @@ impl EvictedEvents<'_> {
                 return Ok(Some(Vec::new()));
             }
         }
-        for (lane, (evicted_end, header)) in self.tiered_lanes(frames) {
+        for (lane, (evicted_end, header)) in self.tiered_lanes(frames, is_mirror) {
             let wire_lane = Some(v1::Lane::from(lane));
             if is_mirror && repair.lanes.iter().all(|row| row.lane != wire_lane) {
                 repair
@@ -74,25 +80,32 @@ impl EvictedEvents<'_> {
             }
             let Some(row) = repair.lanes.iter_mut().find(|row| row.lane == wire_lane) else { continue };
             let Some(from) = row.copied_offset.map(Offset) else {
-                row.copied_offset = Some(self.end_common_to_all(&mirrors, lane).await?.0);
+                let end = self.end_common_to_all(&mirrors, lane).await?;
+                row.copied_offset = Some(end.0);
+                if is_mirror {
+                    // The replicas can know of older transactions, whose frames they still store.
+                    let stored = frames.iter().map(|(frame, _)| &frame.header);
+                    let stored =
+                        stored.filter(|header| header.kind == FrameKind::Events && header.lane() == lane);
+                    let published_offset =
+                        stored.fold(end.0, |first, header| first.min(header.base_offset.0));
+                    let scanned_offset = self.search_start(lane, end).await?;
+                    row.shared_events =
+                        Some(v1::SharedEventScan { scanned_offset, published_offset, ..Default::default() });
+                }
                 return Ok(Some(Vec::new()));
             };
+            if let Some(scan) = &mut row.shared_events {
+                let shared = self.next_shared_frames(scan, &mirrors, header, from).await?;
+                row.shared_events.take_if(|scan| scan.scanned_offset.min(scan.published_offset) >= from.0);
+                return Ok(Some(shared));
+            }
             if from >= evicted_end {
                 continue;
             }
-            // The regions can have expired different events, and can even have different histories.
-            let (mut batches, mut end) = (BTreeMap::new(), evicted_end);
-            for nodes in &sources {
-                let read = self.read_any(nodes, lane, from, MAX_BYTES_PER_READ).await?;
-                end = read.last().map_or(end, |last| last.next_offset().min(end));
-                for batch in read {
-                    let outcome = batch.outcome;
-                    let known = batches.entry((batch.base_offset, batch.hlc)).or_insert(batch);
-                    known.outcome = known.outcome.max(outcome);
-                }
-            }
+            let (batches, end) = self.read_regions(&sources, lane, from..evicted_end).await?;
             let (mut position, mut evicted) = (from, Vec::new());
-            for batch in batches.into_values() {
+            for batch in batches {
                 row.has_deleted_events |= position < batch.previous_end.min(end);
                 position = position.max(batch.next_offset());
                 let RemoteBatch { base_offset, event_count, payload, outcome, .. } = batch;
@@ -108,21 +121,109 @@ impl EvictedEvents<'_> {
         Ok(None)
     }
 
+    /// Returns the next batches of all regions, and the offset in `range` up to which all were read. The regions can have
+    /// expired different events, and can even have different histories.
+    async fn read_regions(
+        &self,
+        regions: &[Vec<NodeId>],
+        lane: Lane,
+        range: Range<Offset>,
+    ) -> Result<(Vec<RemoteBatch>, Offset), ApiError> {
+        let (mut batches, mut end) = (BTreeMap::new(), range.end);
+        for nodes in regions {
+            let read = self.read_any(nodes, lane, range.start, MAX_BYTES_PER_READ).await?;
+            end = read.last().map_or(end, |last| last.next_offset().min(end));
+            for batch in read {
+                let outcome = batch.outcome;
+                let known = batches.entry((batch.base_offset, batch.hlc)).or_insert(batch);
+                known.outcome = known.outcome.max(outcome);
+            }
+        }
+        Ok((batches.into_values().collect(), end))
+    }
+
+    /// Returns the offset from which to look for the transactions that were open at `common_end`.
+    async fn search_start(&self, lane: Lane, common_end: Offset) -> Result<u64, ApiError> {
+        let time_at = |offset: u64| async move {
+            let batches = (self.read_lane)(self.leader, lane, Offset(offset), 1).await?;
+            Ok::<_, ApiError>(batches.first().map_or(u64::MAX, |batch| batch.hlc.time().0))
+        };
+        let (mut low, mut high) = (0_u64, common_end.0);
+        let start_time = time_at(high.saturating_sub(1)).await?.saturating_sub(TRANSACTION_SEARCH_MS);
+        while low < high {
+            let probe = low.midpoint(high);
+            if time_at(probe).await? < start_time { low = probe + 1 } else { high = probe }
+        }
+        Ok(low)
+    }
+
+    /// Advances `scan`, and returns the next events from before the divergence that must be published again.
+    async fn next_shared_frames(
+        &self,
+        scan: &mut v1::SharedEventScan,
+        mirrors: &[Vec<NodeId>],
+        header: FrameHeader,
+        common_end: Offset,
+    ) -> Result<Vec<(Frame, BatchOutcome)>, ApiError> {
+        let (lane, is_first_pass, mut frames) =
+            (header.lane(), scan.scanned_offset < common_end.0, Vec::new());
+        let from = Offset(if is_first_pass { scan.scanned_offset } else { scan.published_offset });
+        let (ours, end) = self.read_regions(&[vec![self.leader]], lane, from..common_end).await?;
+        if is_first_pass {
+            for batch in ours.iter().filter(|batch| batch.base_offset < end) {
+                track_transaction(scan, batch.base_offset.0, &batch.payload);
+            }
+            scan.scanned_offset = end.0;
+            if end == common_end {
+                scan.published_offset =
+                    scan.open_transactions.values().copied().fold(scan.published_offset, u64::min);
+            }
+            return Ok(frames);
+        }
+        let (theirs, end) = self.read_regions(mirrors, lane, from..end).await?;
+        // Log compaction can split a batch, and end it with a marker of the same HLC.
+        let ours: BTreeMap<Hlc, BatchOutcome> =
+            ours.iter().rev().map(|batch| (batch.hlc, batch.outcome)).collect();
+        for RemoteBatch { base_offset, event_count, hlc, payload, outcome, .. } in theirs {
+            if base_offset < end
+                && must_publish(scan, base_offset.0, &payload, outcome, ours.get(&hlc).copied())
+            {
+                let header = FrameHeader { base_offset, event_count, ..header };
+                frames.push((Frame { header, payload }, BatchOutcome::Committed));
+            }
+        }
+        scan.published_offset = end.0;
+        Ok(frames)
+    }
+
     /// Returns the tiered lanes of the checkpoints, each with the end of its missing offsets and a header for its frames.
-    fn tiered_lanes(&self, frames: &[(Frame, BatchOutcome)]) -> BTreeMap<Lane, (Offset, FrameHeader)> {
+    /// A mirror's stored transactions count too, because their first batches may be evicted.
+    fn tiered_lanes(
+        &self,
+        frames: &[(Frame, BatchOutcome)],
+        is_mirror: bool,
+    ) -> BTreeMap<Lane, (Offset, FrameHeader)> {
         let mut lanes = BTreeMap::new();
         for (frame, _) in frames {
+            if is_mirror
+                && frame.header.kind == FrameKind::Events
+                && BatchView::new(&frame.payload).is_ok_and(|batch| batch.is_transactional())
+            {
+                let header = FrameHeader { seq: Seq::ZERO, ..frame.header };
+                lanes.entry(header.lane()).or_insert((Offset::ZERO, header));
+            }
             let Ok(run) = DroppedFrameRun::from_checkpoint(frame) else { continue };
             for (stream, partition, dropped) in run.lanes() {
                 let (kind, tenant) = (FrameKind::Events, dropped.tenant);
                 let header = FrameHeader { kind, seq: Seq::ZERO, tenant, stream, partition, ..frame.header };
-                let lane = header.lane();
-                if self.catalog.tiers().of_stream(stream).any(|tier| tier.lanes.contains_key(&lane)) {
-                    let (end, _) = lanes.entry(lane).or_insert((Offset::ZERO, header));
-                    *end = dropped.deleted_end.max(*end);
-                }
+                let (end, _) = lanes.entry(header.lane()).or_insert((Offset::ZERO, header));
+                *end = dropped.deleted_end.max(*end);
             }
         }
+        lanes.retain(|lane, _| {
+            lane.partition != ORDER_PARTITION
+                && self.catalog.tiers().of_stream(lane.stream).any(|tier| tier.lanes.contains_key(lane))
+        });
         lanes
     }
 
@@ -190,8 +291,12 @@ impl EvictedEvents<'_> {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use meridian_batch::{
+        BatchBuilder, Codec, Event, IdempotentProducer, TransactionMarker, rewrite_batch_producer,
+        set_transactional_flag,
+    };
     use meridian_storage::ChainHash;
-    use meridian_types::{LogEpoch, ShardNo, TenantId, Timestamp};
+    use meridian_types::{LogEpoch, ProducerId, ShardNo, TenantId, Timestamp};
 
     use super::*;
     use crate::mirror_repair::selection::select_batches;
@@ -220,7 +325,7 @@ mod tests {
 
     /// The origin was rolled back to offset 4, and has written offsets 4 and 5 again. The mirror has the old history
     /// from `mirror_start` to 9, and one of its replicas has evicted the offsets before 8.
-    fn republished(mirror_start: u64) -> (Vec<u64>, bool) {
+    fn republished(mirror_start: u64, content: fn(u64, bool) -> (Bytes, BatchOutcome)) -> (Vec<u64>, bool) {
         let read_lane: Box<RemoteLaneReader> = Box::new(move |node, _, from, _| {
             let is_origin = node == NodeId(1);
             let offsets = if is_origin { from.0..6 } else { from.0.max(mirror_start)..9 };
@@ -229,8 +334,8 @@ mod tests {
                 base_offset: Offset(offset),
                 event_count: 1,
                 hlc: Hlc(if is_origin && offset >= 4 { 100 + offset } else { offset }),
-                payload: Bytes::new(),
-                outcome: BatchOutcome::Committed,
+                payload: content(offset, is_origin).0,
+                outcome: content(offset, is_origin).1,
             });
             std::future::ready(Ok(batches.collect())).boxed()
         });
@@ -256,8 +361,38 @@ mod tests {
 
     #[test]
     fn evicted_events_are_published_once_from_the_divergence() {
+        let republished = |start| republished(start, |_, _| (Bytes::new(), BatchOutcome::Committed));
         assert_eq!(republished(0), (vec![4, 5, 6, 7, 8], false));
         assert_eq!(republished(3), (vec![4, 5, 6, 7, 8], false));
         assert_eq!(republished(6), (vec![6, 7, 8], true), "two diverged events have expired");
+    }
+
+    /// One transaction has offset 0 and its marker. The next has offset 2, and is open at the divergence.
+    fn transactions(offset: u64, is_committed: bool) -> (Bytes, BatchOutcome) {
+        let marker = TransactionMarker { producer: ProducerId(7), ..TransactionMarker::FILLER };
+        let mut builder = BatchBuilder::new(Codec::None);
+        builder.push(&Event::default()).unwrap();
+        let producer = IdempotentProducer {
+            id: marker.producer,
+            epoch: marker.epoch,
+            base_sequence: Default::default(),
+        };
+        let plain = builder.build().unwrap();
+        let batch = set_transactional_flag(rewrite_batch_producer(&plain, Some(producer)).unwrap());
+        match offset {
+            1 => (marker.to_batch(Timestamp(1)).unwrap(), BatchOutcome::Aborted),
+            2 if !is_committed => (batch, BatchOutcome::Aborted),
+            0 | 2 => (batch, BatchOutcome::Committed),
+            _ => (plain, BatchOutcome::Committed),
+        }
+    }
+
+    #[test]
+    fn evicted_transaction_across_the_divergence_is_published_if_either_history_commits_it() {
+        let expected = [2, 4, 5, 6, 7, 8];
+        assert_eq!(republished(0, transactions).0, expected);
+        assert_eq!(republished(0, |offset, is_origin| transactions(offset, !is_origin)).0, expected);
+        assert_eq!(republished(0, |offset, _| transactions(offset, true)).0, expected);
+        assert_eq!(republished(0, |offset, _| transactions(offset, false)).0, expected[1..]);
     }
 }

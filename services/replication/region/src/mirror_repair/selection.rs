@@ -61,7 +61,6 @@ pub(super) fn select_batches(
     new_row: impl Fn(StreamId) -> Option<v1::RepairedLane>,
 ) -> Vec<Frame> {
     let is_mirror = repair.phase() == Phase::Mirrors;
-    let common_seq = repair.copies.iter().map(|copy| copy.common_seq).min().unwrap_or_default();
     let copied_offsets: BTreeMap<Lane, u64> = repair
         .lanes
         .iter()
@@ -115,7 +114,7 @@ pub(super) fn select_batches(
             }
         }
         if header.kind == FrameKind::Events
-            && (header.seq.0 <= common_seq || !is_copied(header.lane(), header.next_offset()))
+            && (header.seq.0 == 0 || !is_copied(header.lane(), header.next_offset()))
             && record(header.lane(), header.next_offset(), Some((header.event_count, outcome))).is_some()
         {
             selected.push(frame);

@@ -74,6 +74,7 @@ struct FakeCluster {
     /// End of the period in which clients exceed their read quota.
     throttled_until: Option<tokio::time::Instant>,
     recorded_egress: Vec<(StreamId, u64)>,
+    bucket_wait: Option<Duration>,
 }
 
 #[derive(Default)]
@@ -253,6 +254,11 @@ impl Backend for FakeBackend {
 pub(crate) struct FakeCaller(Arc<FakeState>);
 
 impl FakeBackend {
+    /// Makes each read take `wait`, and return no batches.
+    pub fn hang_bucket(&self, wait: Duration) {
+        self.0.cluster.lock().bucket_wait = Some(wait);
+    }
+
     /// Makes clients count as having exceeded their read quota for the next `time`.
     pub fn exhaust_read_quota_for(&self, time: Duration) {
         self.0.cluster.lock().throttled_until = Some(tokio::time::Instant::now() + time);
@@ -423,7 +429,11 @@ impl Caller for FakeCaller {
     }
 
     async fn read(&self, request: Vec<ReadRequest>) -> Vec<Result<ReadResult, ApiError>> {
-        let cluster = self.0.cluster.lock();
+        let bucket_wait = self.0.cluster.lock().bucket_wait;
+        if let Some(wait) = bucket_wait {
+            tokio::time::sleep(wait).await;
+        }
+        let (cluster, is_loading) = (self.0.cluster.lock(), bucket_wait.is_some());
         let read_lane = |request: ReadRequest| {
             let log = cluster.lanes.get(&request.lane);
             let log = log.ok_or_else(|| ApiError::new(Reason::NoSuchPartition, "no lane"))?;
@@ -432,7 +442,10 @@ impl Caller for FakeCaller {
                 if batch_end_offset(*first_offset, batch) <= request.from_offset {
                     continue;
                 }
-                if request.max_bytes == 0 || !batches.is_empty() && batch.len() > remaining_bytes {
+                if is_loading
+                    || request.max_bytes == 0
+                    || !batches.is_empty() && batch.len() > remaining_bytes
+                {
                     break;
                 }
                 remaining_bytes = remaining_bytes.saturating_sub(batch.len());
@@ -446,7 +459,7 @@ impl Caller for FakeCaller {
                 aborted_batch_offsets: Vec::new(),
                 stalled_transactions: log.stalled_transactions.clone(),
                 memory_guard: Box::new(()),
-                is_loading: false,
+                is_loading,
             })
         };
         request.into_iter().map(read_lane).collect()

@@ -172,12 +172,14 @@ async fn collect_batches<C: Caller>(
     min_bytes: usize,
     deadline: Instant,
 ) {
+    let mut is_retry = false;
     loop {
         let read_future = internal::read_including_internal_lane(caller, collector.next_reads());
-        let results = if collector.is_empty() {
+        let results = if collector.is_empty() && !is_retry {
             read_future.await
         } else {
             // Use a timeout, because a fetch that already holds memory permits must not wait indefinitely for more.
+            // A retry may wait for a bucket again.
             let Ok(results) = timeout_at(deadline, read_future).await else { return };
             results
         };
@@ -192,8 +194,9 @@ async fn collect_batches<C: Caller>(
         if collector.is_done() {
             return;
         }
+        is_retry = collector.has_unreadable_data();
         let wait_for_data = async {
-            if collector.has_unreadable_data() {
+            if is_retry {
                 sleep(READ_RETRY_BACKOFF).await;
             } else {
                 caller

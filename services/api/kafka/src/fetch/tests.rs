@@ -115,6 +115,16 @@ async fn returns_whole_batch_for_offset_inside_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn retries_of_a_hung_bucket_end_at_max_wait() {
+    let (client, started_at) = (TestClient::new(), Instant::now());
+    client.append(0, &["a"]);
+    client.backend.hang_bucket(Duration::from_millis(250));
+    let fetched = client.fetch_partitions(fetch_request("orders", &[(0, 0)]).with_max_wait_ms(350)).await;
+    assert_eq!(fetched, [FetchedPartition { partition: 0, error: None, high_watermark: 1, offsets: vec![] }]);
+    assert_eq!(started_at.elapsed(), Duration::from_millis(350));
+}
+
+#[tokio::test(start_paused = true)]
 async fn waits_for_min_bytes() {
     let client = TestClient::new();
     let started_at = Instant::now();

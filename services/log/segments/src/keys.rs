@@ -5,8 +5,8 @@
 //! tenant key       master key ID [8] ‖ wrapped secret
 //! ```
 
-use std::fmt;
 use std::path::Path;
+use std::{fmt, fs, io};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use base64::Engine as _;
@@ -81,6 +81,12 @@ impl SecretKey {
 pub enum KeyError {
     #[error("cannot read tiering.key_file {path}: {cause}; copy the file from another node of the region")]
     Unreadable { path: String, cause: String },
+    #[error("other users can access tiering.key_file {path} (mode {mode:03o}); run `chmod 600 {path}`")]
+    Exposed { path: String, mode: u32 },
+    #[error(
+        "tiering.key_file is not UTF-8 or UTF-16 text: expected keys in Base64, as from `openssl rand -base64 32`"
+    )]
+    NotText,
     #[error(
         "line {0} of tiering.key_file is not a key: expected 32 bytes in Base64, as from `openssl rand -base64 32`"
     )]
@@ -107,13 +113,15 @@ impl MasterKeys {
         STANDARD.encode(SecretKey::generate().0) + "\n"
     }
 
-    /// Reads a key file. Blocks.
+    /// Reads a key file, unless other users can read it too. Blocks.
     pub fn load(path: &Path) -> Result<Self, KeyError> {
-        let text = meridian_files::read_text_file(path).map_err(|error| KeyError::Unreadable {
-            path: path.display().to_string(),
-            cause: error.to_string(),
-        })?;
-        Self::parse(&text)
+        let name = || path.display().to_string();
+        let unreadable = |error: io::Error| KeyError::Unreadable { path: name(), cause: error.to_string() };
+        let bytes = fs::read(path).map_err(unreadable)?;
+        let keys =
+            Self::parse(&meridian_files::decode_utf8_or_utf16(&bytes).map_err(|_| KeyError::NotText)?)?;
+        let mode = fs::File::open(path).and_then(|file| meridian_files::mode_if_not_private(&file, path));
+        mode.map_err(unreadable)?.map_or(Ok(keys), |mode| Err(KeyError::Exposed { path: name(), mode }))
     }
 
     /// Parses one Base64 key per line. Ignores blank lines, and comments that start with `#`.

@@ -104,7 +104,8 @@ class Stream:
         """Returns the number of events that it reads before none arrives for `timeout` seconds."""
         checker, consumer = OrderChecker(), self.kafka_consumer(node)
         try:
-            consumer.assign([TopicPartition(NAME, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
+            topic = NAME if node.region == self.node.region else f"{self.node.region}.{NAME}"
+            consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in range(PARTITIONS)])
             deadline = time.monotonic() + timeout
             while checker.count < self.count and time.monotonic() < deadline:
                 if (message := consumer.poll(0.5)) is None:

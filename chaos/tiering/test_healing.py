@@ -13,7 +13,7 @@ from .support import MIB, STEP_TIMEOUT, wait_until
 
 
 def publish(node, value):
-    command = meridian_command("publish", NAME, f"--endpoint={node.endpoint}")
+    command = meridian_command("publish", NAME, "--raw", f"--endpoint={node.endpoint}")
     subprocess.run(command, input=value.encode(), capture_output=True, check=True, timeout=STEP_TIMEOUT)
 
 
@@ -76,7 +76,7 @@ class Healing(Scenario):
             self.assertEqual(values(node), ["later"])
 
     def test_fill_copies_the_order_of_skipped_history(self):
-        us, eu = self.start("us", "eu")
+        us, eu, sa = self.start("us", "eu", "sa")
         us.run(f"stream create {NAME} --partitions=1 --order=global")
         expected = [str(number) for number in range(6)]
         for node, value in zip(3 * [eu, us], expected, strict=True):
@@ -86,8 +86,8 @@ class Healing(Scenario):
         self.assertIn("6 events copied", us.run(f"stream fill {NAME} --into=ap --wait"))
         self.assertEqual(tier(ap)["events"], 6)
         us.run(f"verify {NAME} --wait=30s")
-        us.kill()
-        eu.kill()
+        for node in (us, eu, sa):
+            node.kill()
         self.assertEqual(values(ap), expected)
 
     def test_new_region_serves_the_events_that_it_has_not_copied(self):

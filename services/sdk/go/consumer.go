@@ -109,6 +109,8 @@ type Consumer struct {
 	onSkipped func(lane Lane, next uint64)
 	// The gap at which GapStop has stopped the consumer, or nil.
 	stoppedAt *Gap
+	// From the last SubscribeStarted.
+	initialPurgeGeneration uint64
 }
 
 // DeliveryHook prepares an event for delivery, for example by fetching its schema. If it returns an error, Events yields that error and
@@ -372,6 +374,7 @@ func (s *subscription) start() (*meridianv1.SubscribeStart, error) {
 	case c.progress.pos != nil:
 		start.StreamId = c.progress.pos.stream
 		start.AcceptsTranslatedCursor = true
+		start.InitialPurgeGeneration = c.initialPurgeGeneration
 		start.From = &meridianv1.SubscribeStart_Cursor{Cursor: c.progress.pos.bytes()}
 	case c.options.From.isEnd:
 		start.From = &meridianv1.SubscribeStart_Latest{Latest: &meridianv1.Latest{}}
@@ -402,6 +405,7 @@ func (s *subscription) handleMessage(message *meridianv1.SubscribeResponse) erro
 		if err != nil {
 			return err
 		}
+		s.consumer.initialPurgeGeneration = started.GetInitialPurgeGeneration()
 		if started.GetCursorTranslated() {
 			progress.pos = pos
 		}

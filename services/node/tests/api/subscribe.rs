@@ -21,7 +21,7 @@ const NO_RESPONSE_WAIT: Duration = Duration::from_millis(400);
 pub struct SubscriptionReader {
     requests: mpsc::Sender<v1::SubscribeRequest>,
     responses: Streaming<v1::SubscribeResponse>,
-    started_response: v1::SubscribeStarted,
+    pub started_response: v1::SubscribeStarted,
 }
 
 impl SubscriptionReader {

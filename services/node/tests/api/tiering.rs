@@ -17,6 +17,7 @@ use meridian_wire::v1;
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::mirror_retention::enable_fast_retention;
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader};
 use crate::support::*;
 use crate::transaction_cuts::{read_natively, read_with_kafka, subscribe};
 
@@ -98,7 +99,7 @@ async fn assert_reads(node: &TestNode, stream: &'static str, expected: &[i64]) {
     assert_eq!(read_with_kafka(node, stream, &last).await, expected);
 }
 
-async fn verify_regions(nodes: &[TestNode], stream: &str) -> Report {
+pub async fn verify_regions(nodes: &[TestNode], stream: &str) -> Report {
     let copies = nodes.iter().map(|TestNode { config, .. }| {
         let client =
             Client::connect(vec![format!("http://{}", config.listen.client)], ClientOptions::default());
@@ -164,6 +165,14 @@ async fn regions_agree_and_stand_in_for_a_failed_bucket() {
     for stream in ["home", "ordered"] {
         assert_reads(eu, stream, &[10, 20, 30, 40]).await;
         assert_eq!(KafkaClient::connect(eu).await.offset_at(stream, 20).await, 1);
+        let (stream, credit_bytes) = (Some(stream_ref(stream)), AMPLE_CREDIT_BYTES);
+        let format = v1::subscribe_start::Format::Events.into();
+        let start =
+            v1::SubscribeStart { stream, credit_bytes, format, latest_by_key: true, ..Default::default() };
+        assert_eq!(
+            read_natively(&mut SubscriptionReader::start(eu, start).await, "40").await,
+            [10, 20, 30, 40]
+        );
     }
     assert_eq!(eu.read_metric("meridian_tier_read_bytes_total").await, 0);
 }

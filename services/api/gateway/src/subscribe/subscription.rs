@@ -220,7 +220,10 @@ async fn spawn_subscription(
         current_range: None,
         merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
             .then(|| KeyOrderMergeState::new(order)),
-        key_index: newest_by_key.map(KeyIndex::new),
+        key_index: newest_by_key.map(|newest| {
+            let resumed_generation = if is_cursor_translated { 0 } else { start.initial_purge_generation };
+            KeyIndex::new(newest, gateway.catalog().state().compaction_horizon(stream.id), resumed_generation)
+        }),
         credit_bytes: saturating_i64(start.credit_bytes),
         local_lane_watch: LaneWatch::new(stream.id, gateway.reads()),
         peer_watches: BTreeMap::new(),
@@ -620,6 +623,10 @@ impl Subscription {
             cursor: self.plan.cursor().to_bytes().into(),
             latest_by_key: self.key_index.is_some(),
             cursor_translated: self.is_cursor_translated,
+            initial_purge_generation: self
+                .key_index
+                .as_ref()
+                .map_or(0, |index| index.initial_purge_generation),
         };
         if let Err(reason) = self.send(out, ResponseKind::Started(started)).await {
             return reason;

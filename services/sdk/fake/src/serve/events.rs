@@ -93,6 +93,7 @@ impl EventService for FakeService {
             cursor: start_cursor.to_bytes().into(),
             latest_by_key: false,
             cursor_translated: false,
+            initial_purge_generation: 0,
         };
         let (messages, receiver) = mpsc::channel(RESPONSE_QUEUE_LEN);
         tokio::spawn(serve_subscription(

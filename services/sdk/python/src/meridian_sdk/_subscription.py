@@ -142,6 +142,7 @@ class Subscription:
         elif kind == "started":
             if self._start.latest_by_key and not response.started.latest_by_key:
                 raise MeridianError(Reason.VERSION_UNSUPPORTED, "the node does not support latest_by_key")
+            self._start.initial_purge_generation = response.started.initial_purge_generation
             # Later, the buffer could hold chunks of both streams.
             self._start.accepts_translated_cursor = False
             if not self.origin or response.started.cursor_translated:

@@ -175,6 +175,8 @@ pub struct Consumer {
     min_event_timestamp: Option<Timestamp>,
     /// Whether only the latest event of each key is delivered.
     delivers_only_latest_per_key: bool,
+    /// From the last `SubscribeStarted`.
+    initial_purge_generation: u64,
     subscription: Option<Subscription>,
     current_batch: Option<PartlyReadBatch>,
     /// The gap at which [`GapPolicy::Stop`] has stopped the consumer. It is the next item.
@@ -244,6 +246,7 @@ impl Consumer {
             start_cursor: None,
             min_event_timestamp,
             delivers_only_latest_per_key: false,
+            initial_purge_generation: 0,
             subscription: None,
             current_batch: None,
             unpassed_gap: None,
@@ -429,6 +432,7 @@ impl Consumer {
                     (&self.stream, self.deleted_stream_id),
                     &self.position,
                     (self.min_event_timestamp, self.delivers_only_latest_per_key),
+                    self.initial_purge_generation,
                     self.options.credit_bytes,
                 )),
             };
@@ -509,6 +513,7 @@ impl Consumer {
                      key; upgrade the node, or read all events";
                     return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, message)).into());
                 }
+                self.initial_purge_generation = started.initial_purge_generation;
                 if started.cursor_translated {
                     self.position.replace_cursor(cursor.clone());
                 }

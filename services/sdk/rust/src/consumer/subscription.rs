@@ -39,6 +39,7 @@ impl Subscription {
         (stream, deleted_stream): (&v1::StreamRef, Option<StreamId>),
         position: &ReadPosition,
         (not_before, latest_by_key): (Option<Timestamp>, bool),
+        initial_purge_generation: u64,
         credit_bytes: u64,
     ) -> Self {
         let node = client.current_node();
@@ -54,6 +55,7 @@ impl Subscription {
             accepts_translated_cursor: true,
             deleted: deleted_stream.is_some(),
             latest_by_key,
+            initial_purge_generation,
             // Accept the maximum message size, so that batches of any size arrive exactly as stored.
             max_message_bytes: MAX_MESSAGE_BYTES as u64,
             only_partitions: position.partitions().map(|partition| partition.0).collect(),

@@ -55,6 +55,7 @@ export class Consumer<V = Buffer> extends EventReader<ConsumedEvent<V>> {
     this.#reader.gaps.throwIfStopped();
     try {
       for await (const { case: kind, value } of this.#reader.responses(() => this.#select(), signal)) {
+        if (kind === 'started') this.#selection.initialPurgeGeneration = value.initialPurgeGeneration;
         if (kind === 'started' && (!this.#position || value.cursorTranslated)) {
           this.#position = Position.decode(value.cursor);
         }

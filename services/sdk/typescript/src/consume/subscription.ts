@@ -55,6 +55,7 @@ export interface Selection {
   acceptsTranslatedCursor?: boolean;
   notBeforeMs?: bigint | undefined;
   latestByKey?: boolean | undefined;
+  initialPurgeGeneration?: bigint;
   onlyPartitions?: number[];
   assignedStreamPartitions?: number;
 }

@@ -485,11 +485,11 @@ impl Subscription {
             }
         };
         let read_result = match read_result {
-            // A reader without a start offset fills no gaps, but still needs what this region's bucket holds.
+            // A reader that fills no gaps still needs what this region's bucket holds.
             Err(PeerError::Rejected(error))
                 if is_tier_error(&error)
                     && reader.remote_ranges_cache.is_none()
-                    && self.can_read_remote() =>
+                    && !self.reads_deleted_stream =>
             {
                 self.with_keepalive(out, Box::pin(reader.read_other_copy(&holdings, error))).await?
             }
@@ -574,7 +574,7 @@ impl Subscription {
         }
     }
 
-    /// Returns whether events may be read from other regions. Subscriptions to deleted streams, and latest-by-key
+    /// Returns whether gaps may be filled from other regions. Subscriptions to deleted streams, and latest-by-key
     /// reads, use only the events stored in this region.
     fn can_read_remote(&self) -> bool {
         !self.reads_deleted_stream && self.key_index.is_none()

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_metadata::catalog::CompactionHorizon;
 use meridian_sequencer::{Ranker, StreamOrder};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::limits::BATCH_BYTES;
@@ -24,7 +25,7 @@ use crate::subscribe::response_packer::ResponseChunk;
 use meridian_reads::acknowledged_ends::extents_for_seek;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, to_read_committed_view};
-use meridian_reads::routed_read::read_lane_in_region;
+use meridian_reads::tier_fallback::read_lane_with_fallback;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::response_stream::ResponseStream;
 
@@ -43,6 +44,8 @@ pub(super) struct KeyIndex {
     /// The scan that must finish before more events are delivered.
     pending_scan: Option<KeyScanRange>,
     purged_tombstones: PurgedTombstones,
+    /// The last purge before the reader started with an empty table, or 0. It never received the values that this deleted.
+    pub initial_purge_generation: u64,
 }
 
 /// The events `[start, indexed_from)` of a lane, which the reader has already read but whose keys are not yet in the
@@ -63,8 +66,17 @@ enum KeyScanRange {
 }
 
 impl KeyIndex {
-    pub fn new(newest: NewestEventByKey) -> Self {
+    /// `resumed_generation` is the `initial_purge_generation` of the reader's previous subscription.
+    pub fn new(
+        newest: NewestEventByKey,
+        horizon: Option<&CompactionHorizon>,
+        resumed_generation: u64,
+    ) -> Self {
         Self {
+            initial_purge_generation: match newest.reader_starts_empty() {
+                true => horizon.map_or(0, |horizon| horizon.purge_generation),
+                false => resumed_generation,
+            },
             newest_by_key: Arc::new(Mutex::new(newest)),
             unindexed_ranges: Vec::new(),
             pending_scan: Some(KeyScanRange::AfterCursor),
@@ -99,7 +111,9 @@ impl Subscription {
         lane: Lane,
         batches: &mut Vec<LaneBatch>,
     ) -> bool {
-        let Some(KeyIndex { purged_tombstones, .. }) = &mut self.key_index else { return false };
+        let Some(KeyIndex { purged_tombstones, initial_purge_generation, .. }) = &mut self.key_index else {
+            return false;
+        };
         let (catalog, from) = (self.gateway.catalog(), self.plan.cursor().next(lane.origin, lane.partition));
         // The hole may come from a node that knows of a later purge than this one.
         if let Some(due_end) = due_purge_end(&self.gateway, lane)
@@ -110,12 +124,13 @@ impl Subscription {
         }
         let catalog = catalog.state();
         let Some(horizon) = catalog.compaction_horizon(lane.stream) else { return false };
-        purged_tombstones.insert_gap(
-            lane,
-            from,
-            horizon.purge_before.next(lane.origin, lane.partition),
-            batches,
-        )
+        horizon.purge_generation > *initial_purge_generation
+            && purged_tombstones.insert_gap(
+                lane,
+                from,
+                horizon.purge_before.next(lane.origin, lane.partition),
+                batches,
+            )
     }
 
     /// Runs the pending scan, sending keepalive marks meanwhile.
@@ -318,7 +333,7 @@ impl KeyScanner {
     async fn try_read(&self, lane: Lane, from: Offset) -> Result<RankedBatches, ApiError> {
         let gateway = &self.gateway;
         let max_bytes = gateway.config().subscriber_buffer_bytes;
-        let read_batches = || read_lane_in_region(gateway.reads(), lane, from, max_bytes);
+        let read_batches = || read_lane_with_fallback(gateway.reads(), lane, from, max_bytes);
         let (mut batches, end, permit) =
             read_with_permit(&gateway.memory_budgets().delivery_memory, max_bytes, read_batches).await?;
         let order = gateway.sequencer().order_of(lane.stream).await?;

@@ -42,6 +42,7 @@ final class Subscription {
   /** The next offset of each lane, in a mutable cell. */
   private final Map<Lane, long[]> offsets = new HashMap<>();
   private long streamId;
+  private long initialPurgeGeneration;
   private GapException stoppedAt;
   private boolean isCaughtUp;
   private int stalledTransactions;
@@ -148,6 +149,7 @@ final class Subscription {
     SubscribeStart.Builder request = start.toBuilder().setMaxMessageBytes(Rpc.MAX_MESSAGE_BYTES);
     if (streamId != 0) {
       request.setStreamId(streamId).setCursor(cursor().encode()).setAcceptsTranslatedCursor(true);
+      request.setInitialPurgeGeneration(initialPurgeGeneration);
     }
     node = cluster.nodes.pick(null);
     connection = cluster.connect(node);
@@ -176,6 +178,7 @@ final class Subscription {
   private void handle(SubscribeResponse response) {
     switch (response.getResponseCase()) {
       case STARTED -> {
+        initialPurgeGeneration = response.getStarted().getInitialPurgeGeneration();
         if (streamId == 0 || response.getStarted().getCursorTranslated()) {
           adopt(Cursor.decode(response.getStarted().getCursor()));
         }

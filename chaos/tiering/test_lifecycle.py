@@ -1,5 +1,6 @@
 """A stream's owner expires, merges, heals and repairs its tier, and follows changes of keys, nodes and history."""
 
+import json
 import shutil
 import subprocess
 import time
@@ -10,9 +11,9 @@ from .stream import EVENT_BYTES, NAME, Stream
 from .support import MIB, STEP_TIMEOUT, wait_until
 
 
-def attempt(node, command):
+def attempt(node, command, text=""):
     arguments = meridian_command(*command.split(), f"--endpoint={node.endpoint}")
-    return subprocess.run(arguments, input="", capture_output=True, text=True, timeout=STEP_TIMEOUT)
+    return subprocess.run(arguments, input=text, capture_output=True, text=True, timeout=STEP_TIMEOUT)
 
 
 def event_numbers(node):
@@ -171,3 +172,45 @@ class Lifecycle(Scenario):
         us.run(f"verify {NAME} --wait=30s")
         self.assertEqual(set(event_numbers(us)), set(range(self.stream.count)))
         self.assertEqual(event_numbers(mirrors[0]), event_numbers(us))
+
+    def test_repair_on_a_node_without_a_replica_revives_no_key(self):
+        cluster = self.new_cluster("us", "us", "eu", "ap", tiering="[placement]\nreplication = 1")
+        cluster.start()
+        origins, mirrors, us = cluster.nodes[:2], cluster.nodes[2:], cluster.nodes[0]
+
+        def write(prefix, value):
+            events = "\n".join(json.dumps({"key": f"{prefix}{number}", "value": value}) for number in range(16))
+            attempt(us, "publish table --with-metadata", events).check_returncode()
+
+        def values(node):
+            lines = node.run("consume table --until-latest --with-metadata").splitlines()
+            return {json.loads(line).get("value") for line in lines}
+
+        def start(nodes):
+            for node in nodes:
+                node.start()
+            for node in nodes:
+                node.wait_until_ready()
+
+        policy = "--cleanup-policy=compact --max-compaction-lag=1s --delete-retention=1s"
+        us.run(f"stream create table --partitions=4 {policy}")
+        write("a", "deleted")
+        cluster.stop()
+        snapshots = [shutil.copytree(node.data, node.folder / "snapshot") for node in origins]
+        start(cluster.nodes)
+        write("a", None)
+        write("b", "kept")
+        wait_until("the tombstones are purged", lambda: all(values(node) == {"kept"} for node in mirrors))
+        cluster.stop()
+        for node, snapshot in zip(origins, snapshots, strict=True):
+            shutil.rmtree(node.data)
+            snapshot.rename(node.data)
+        start(origins)
+        write("c", "new")
+        start(mirrors)
+        wait_until(
+            "both shards have diverged", lambda: attempt(us, "shard repair us --dry-run").stdout.count("diverged") == 2
+        )
+        us.run("shard repair us")
+        for node in cluster.nodes:
+            self.assertEqual(values(node), {"kept", "new"})

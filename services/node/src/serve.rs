@@ -361,6 +361,7 @@ async fn serve_shards(
     let compaction = late_services.compaction.get_or_init(|| CompactionMonitor::new(admin.gateway().clone()));
     let check_interval = node.config.storage.retention_check_every.get();
     tasks.spawn(compaction.clone().run(check_interval, node.config.storage.dropped_leaves_within.get()));
+    tasks.spawn(meridian_compaction::find_missed_purges(admin.gateway().clone()));
     tasks.spawn(run_horizon_coordinator(compaction.clone(), check_interval));
     let key_table = KeyTableBudget::new(node.config.limits.internal.key_table_bytes as usize);
     tasks.spawn(run_compactor(admin.gateway().clone(), key_table.clone()));

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use meridian_reads::compaction_progress::without_quarantined_tails;
 use meridian_types::{Cursor, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
@@ -75,9 +76,10 @@ impl BackupApi {
         Box::pin(self.0.catalog().read_barrier(HORIZON_SYNC_TIMEOUT)).await.ok();
         let (catalog, start) = (self.0.catalog().state(), Cursor::start(id));
         let horizon = catalog.compaction_horizon(id);
+        let encode = |cursor: &Cursor| without_quarantined_tails(&catalog, cursor).to_bytes().into();
         Ok(v1::HoldCompactionResponse {
-            compact_before: horizon.map_or(&start, |horizon| &horizon.compact_before).to_bytes().into(),
-            purge_before: horizon.map_or(&start, |horizon| &horizon.purge_before).to_bytes().into(),
+            compact_before: encode(horizon.map_or(&start, |horizon| &horizon.compact_before)),
+            purge_before: encode(horizon.map_or(&start, |horizon| &horizon.purge_before)),
         })
     }
 

@@ -39,7 +39,7 @@ use meridian_reads::receipt_exchange::send_receipts;
 use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
 use meridian_reads::seals::handle_seal_lanes;
 use meridian_reads::shard_copies::local_shard_copies;
-use meridian_reads::stale_values::{is_lane_stale, is_replica_of, wait_for_purge};
+use meridian_reads::stale_values::{is_lane_stale, is_replica_of, remove_stale_values, wait_for_purge};
 use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_reads::tier::bucket_wait::unless_waiting_for_bucket;
 use meridian_reads::tier::errors::loading_error;
@@ -309,6 +309,10 @@ impl v1::read_service_server::ReadService for ReadServer {
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
         if request.purge_generation > 0 {
             wait_for_purge(admin.reads(), lane, request.purge_generation).await?;
+        }
+        if request.removes_stale_values {
+            check_may_read_stream(&admin, node, lane.stream)?;
+            Box::pin(remove_stale_values(admin.reads(), lane)).await?;
         }
         let is_stale = includes_stale_values && is_lane_stale(admin.reads(), lane).await?;
         let budget = self.peer_read_budget(node);

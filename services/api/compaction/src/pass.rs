@@ -1,9 +1,10 @@
 //! Applies one stream's horizon to the lanes on this node, and records the progress.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use meridian_gateway::Gateway;
-use meridian_metadata::catalog::CompactionHorizon;
+use meridian_metadata::catalog::{Catalog, CompactionHorizon};
 use meridian_reads::compaction_progress::LaneProgress;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::reads::ReadRouter;
@@ -15,42 +16,54 @@ use meridian_wire::ApiError;
 use crate::key_table::KeyTableBudget;
 use crate::lane_scan::select_survivors;
 use crate::pass_error::PassError;
+use crate::quarantined_tail::plan_tail_erasure;
 use crate::reference::{
     LocalLane, find_references, has_history_of_region, keep_local_tombstones, remove_diverged_events,
     without_lost_events,
 };
 use crate::selection::LaneHorizon;
 
-pub(crate) fn lane_horizons(horizon: &CompactionHorizon) -> impl Iterator<Item = LaneHorizon> {
+/// Each lane ends before its quarantined tail. `catalog` must be at least as new as `horizon`.
+pub(crate) fn lane_horizons(
+    catalog: &Catalog,
+    horizon: &CompactionHorizon,
+) -> impl Iterator<Item = LaneHorizon> {
     let lanes = horizon
         .compact_before
         .lanes()
         .filter(|(lane, offset)| *offset > Offset::ZERO && lane.partition != ORDER_PARTITION);
-    lanes.map(|(lane, compact_before)| LaneHorizon {
-        lane,
-        compact_before,
-        purge_before: horizon.purge_before.next(lane.origin, lane.partition),
-        is_local: false,
+    lanes.map(|(lane, offset)| {
+        let compact_before =
+            catalog.homes().quarantined_tail_start(lane).map_or(offset, |start| start.min(offset));
+        let purge_before = horizon.purge_before.next(lane.origin, lane.partition).min(compact_before);
+        LaneHorizon { lane, compact_before, purge_before, is_local: false }
     })
 }
 
 /// Returns the local lanes, sorted. Gives each a progress row, so that the pass notices if a repair clears it.
-fn prepare_local_lanes(reader: &LogReader, stream: &CompactionHorizon) -> Result<Vec<LocalLane>, ReadError> {
+fn prepare_local_lanes(
+    reader: &LogReader,
+    catalog: &Catalog,
+    stream: &CompactionHorizon,
+) -> Result<Vec<LocalLane>, ReadError> {
     let mut lanes = Vec::new();
-    for horizon in lane_horizons(stream) {
+    for horizon in lane_horizons(catalog, stream) {
         let Some(state) = reader.lane_state(horizon.lane)? else { continue };
         let progress = LaneProgress::load(reader, horizon.lane)?;
         if progress == LaneProgress::default() {
             progress.store(reader, horizon.lane)?;
         }
         let end = horizon.compact_before.min(state.end_offset);
+        let tail_end =
+            stream.compact_before.next(horizon.lane.origin, horizon.lane.partition).min(state.end_offset);
         let purge_end = horizon.purge_before.min(end);
         lanes.push(LocalLane {
             horizon,
             shard: state.shard,
             end,
+            tail_end,
             has_frames: state.start_offset < end,
-            is_finished: progress.has_reached(stream.generation, end),
+            is_finished: progress.has_reached(stream.generation, tail_end),
             is_stale: !progress.has_reached(stream.purge_generation, purge_end)
                 && reader.first_stored_offset(horizon.lane, &state)? < purge_end,
         });
@@ -65,15 +78,16 @@ pub(crate) async fn compact_stream(
     key_table: &KeyTableBudget,
     horizon: &CompactionHorizon,
 ) -> Result<(), PassError> {
-    if lanes_of_next_pass(gateway, horizon).await?.is_empty() {
+    let catalog = gateway.catalog().state();
+    if lanes_of_next_pass(gateway, catalog.clone(), horizon).await?.is_empty() {
         return Ok(());
     }
     let horizon = Box::pin(without_lost_events(gateway, horizon)).await?;
     // The first pass may only bring stale lanes up to date.
     for _ in 0..2 {
-        let lanes = lanes_of_next_pass(gateway, &horizon).await?;
+        let lanes = lanes_of_next_pass(gateway, catalog.clone(), &horizon).await?;
         if !lanes.is_empty() {
-            Box::pin(run_pass(gateway, key_table, &horizon, lanes)).await?;
+            Box::pin(run_pass(gateway, key_table, &catalog, &horizon, lanes)).await?;
         }
     }
     Ok(())
@@ -82,10 +96,11 @@ pub(crate) async fn compact_stream(
 /// Returns the stale lanes, or else the unfinished ones.
 async fn lanes_of_next_pass(
     gateway: &Gateway,
+    catalog: Arc<Catalog>,
     horizon: &CompactionHorizon,
 ) -> Result<Vec<LocalLane>, ApiError> {
     let (reader, horizon) = (gateway.shard_host().reader(), horizon.clone());
-    let mut lanes = run_blocking(move || prepare_local_lanes(&reader, &horizon)).await?;
+    let mut lanes = run_blocking(move || prepare_local_lanes(&reader, &catalog, &horizon)).await?;
     let has_stale_lanes = lanes.iter().any(|local| local.is_stale);
     lanes.retain(|local| if has_stale_lanes { local.is_stale } else { !local.is_finished });
     Ok(lanes)
@@ -94,19 +109,29 @@ async fn lanes_of_next_pass(
 async fn run_pass(
     gateway: &Gateway,
     key_table: &KeyTableBudget,
+    catalog: &Catalog,
     horizon: &CompactionHorizon,
     lanes: Vec<LocalLane>,
 ) -> Result<(), PassError> {
     let (reads, is_stale) = (gateway.reads(), lanes.iter().any(|local| local.is_stale));
-    let mut targets = Vec::new();
+    let (mut targets, mut skipped, mut tails) = (Vec::new(), Vec::new(), Vec::new());
     for local in &lanes {
-        if can_compact(reads, local).await? && local.has_frames {
+        let (lane, tail) = (local.horizon.lane, local.end..local.tail_end);
+        if !can_compact(reads, local).await? {
+            skipped.push(lane);
+            continue;
+        }
+        if local.has_frames {
             targets.push(*local);
+        }
+        if !tail.is_empty() {
+            let (reader, newest) = (reads.shard_host().reader(), horizon.newest_event_time);
+            tails.extend(run_blocking(move || plan_tail_erasure(&reader, lane, tail, newest)).await?);
         }
     }
     let references =
         if is_stale { find_references(gateway, horizon, &targets).await? } else { BTreeMap::new() };
-    let horizons = lane_horizons(horizon).map(|lane| LaneHorizon {
+    let horizons = lane_horizons(catalog, horizon).map(|lane| LaneHorizon {
         // A stale lane's transactions may still need their markers.
         purge_before: if is_stale { Offset::ZERO } else { lane.purge_before },
         is_local: targets.binary_search_by_key(&lane.lane, |local| local.horizon.lane).is_ok(),
@@ -133,13 +158,18 @@ async fn run_pass(
         }
     }
     remove_events(reads, selection.lanes).await?;
+    if !tails.is_empty() {
+        remove_events(reads, tails).await?;
+    }
     let has_purged = !is_stale && !selection.has_deferred_tombstones;
     let generation = if has_purged { horizon.generation } else { horizon.purge_generation };
     let reader = reads.shard_host().reader();
     run_blocking(move || {
-        for LocalLane { horizon, end, .. } in lanes {
+        for LocalLane { horizon, tail_end, .. } in lanes {
             if reader.compaction_progress(horizon.lane)?.is_some() {
-                LaneProgress { generation, compacted_before: end }.store(&reader, horizon.lane)?;
+                let is_skipped = skipped.contains(&horizon.lane);
+                LaneProgress { generation, compacted_before: tail_end, is_skipped }
+                    .store(&reader, horizon.lane)?;
             }
         }
         Ok(())

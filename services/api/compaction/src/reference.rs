@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use futures::future::join_all;
-use meridian_batch::BatchError;
+use meridian_batch::{BatchError, TransactionMarker};
 use meridian_gateway::Gateway;
 use meridian_metadata::catalog::CompactionHorizon;
 use meridian_reads::compaction_progress::LaneProgress;
@@ -31,6 +31,8 @@ pub(crate) struct LocalLane {
     pub shard: ShardId,
     /// The horizon's offset, or the lane's end if that is lower. Frames that arrive later need another pass.
     pub end: Offset,
+    /// Like `end`, but includes a quarantined tail.
+    pub tail_end: Offset,
     /// False if everything before `end` is evicted or deleted.
     pub has_frames: bool,
     pub is_finished: bool,
@@ -92,6 +94,7 @@ pub(crate) async fn find_references(
                 LaneProgress {
                     generation: remote.generation,
                     compacted_before: Offset(remote.compacted_before),
+                    is_skipped: false,
                 }
                 .has_reached(horizon.purge_generation, local.horizon.purge_before)
             });
@@ -135,7 +138,8 @@ async fn is_usable_reference(reads: &ReadRouter, node: NodeId, local: &LocalLane
 pub(crate) async fn has_history_of_region(reads: &ReadRouter, local: &LocalLane) -> Result<bool, PassError> {
     let (lane, offset, reader) =
         (local.horizon.lane, Offset(local.end.0.saturating_sub(1)), reads.shard_host().reader());
-    let Some(header) = run_blocking(move || reader.header_at_offset(lane, offset)).await? else {
+    let header = run_blocking(move || reader.header_at_offset(lane, offset)).await?;
+    let Some(header) = header.filter(|_| offset < local.end) else {
         return Ok(true);
     };
     fits_region(reads, lane, offset, header.event_hlc().0).await
@@ -155,7 +159,7 @@ pub(crate) async fn fits_region(
     Ok(served.event_count == 0 || served.hlc == hlc || (is_removed && served.hlc > hlc))
 }
 
-/// Removes from a former replica's survivors the offsets at which it has other events than its region.
+/// Makes `compaction` also remove a former replica's events that differ from its region's, or that a restore declared lost.
 pub(crate) async fn remove_diverged_events(
     reads: &ReadRouter,
     local: &LocalLane,
@@ -169,20 +173,26 @@ pub(crate) async fn remove_diverged_events(
             .map(LaneBatch::next_offset)
             .filter(|end| *end > next)
             .ok_or(PassError::ShortLane(lane, next))?;
-        let reader = reads.shard_host().reader();
+        let (reader, end) = (reads.shard_host().reader(), local.end);
         let find_divergence = move || {
             for batch in served.iter().filter(|batch| batch.event_count > 0 && !batch.is_filler()) {
-                if reader
-                    .header_at_offset(lane, batch.base_offset)?
-                    .is_some_and(|header| header.event_hlc().0 != batch.hlc)
+                let is_lost =
+                    batch.base_offset >= end && batch.marker() == Some(TransactionMarker::LOST_EVENTS);
+                if is_lost
+                    || reader
+                        .header_at_offset(lane, batch.base_offset)?
+                        .is_some_and(|header| header.event_hlc().0 != batch.hlc)
                 {
-                    return Ok(Some(batch.base_offset));
+                    return Ok(Some(batch.previous_end()));
                 }
             }
             Ok(None)
         };
         if let Some(offset) = run_blocking(find_divergence).await? {
             compaction.survivors.remove_range(offset.0..);
+            for range in &mut compaction.untouched {
+                range.end = range.end.min(offset);
+            }
             break;
         }
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use meridian_gateway::Gateway;
 use meridian_metadata::catalog::{CompactionHorizon, StreamTier};
+use meridian_shard::LaneCompaction;
 use meridian_types::{Lane, Offset};
 
 use crate::batch_filter::BatchFilter;
@@ -25,17 +26,23 @@ pub async fn select_tier_survivors(
     tier: &StreamTier,
 ) -> Result<(Vec<BatchFilter>, bool), PassError> {
     let horizon = Box::pin(without_lost_events(gateway, horizon)).await?;
-    let lanes: Vec<_> = lane_horizons(&horizon)
+    let end_of = |lane: Lane| horizon.compact_before.next(lane.origin, lane.partition);
+    let lanes: Vec<_> = lane_horizons(&gateway.catalog().state(), &horizon)
         .map(|lane| LaneHorizon {
             is_local: tier
                 .lanes
                 .get(&lane.lane)
-                .is_some_and(|tiered| tiered.start < tiered.end.min(lane.compact_before)),
+                .is_some_and(|tiered| tiered.start < tiered.end.min(end_of(lane.lane))),
             ..lane
         })
         .collect();
     let selection = Box::pin(select_survivors(gateway, key_table, &horizon, lanes, &BTreeMap::new())).await?;
-    let filters = selection.lanes.into_iter().map(BatchFilter::new).collect();
+    // A quarantined tail has no survivors. It is uploaded only if its failover domain has been deleted.
+    let filters = selection
+        .lanes
+        .into_iter()
+        .map(|lane| BatchFilter::new(LaneCompaction { before: end_of(lane.lane), ..lane }))
+        .collect();
     Ok((filters, !selection.has_deferred_tombstones))
 }
 

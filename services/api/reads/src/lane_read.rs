@@ -65,7 +65,7 @@ impl LaneBatch {
         self.marker() == Some(TransactionMarker::FILLER)
     }
 
-    pub(crate) fn marker(&self) -> Option<TransactionMarker> {
+    pub fn marker(&self) -> Option<TransactionMarker> {
         TransactionMarker::from_batch(&BatchView::new(&self.batch).ok()?)
     }
 

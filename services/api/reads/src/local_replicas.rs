@@ -19,7 +19,7 @@ use crate::extents::StoredLaneExtent;
 use crate::lane_read::{LaneBatch, damaged_batch_error, is_complete, is_gap_marker};
 use crate::local_batches::{abort_quarantined_batches, clip_before, expand_batches, stored_batch};
 use crate::reads::ReadRouter;
-use crate::stale_values::read_without_stale_values;
+use crate::stale_values::{check_no_missed_purge, read_without_stale_values};
 use crate::tier::extents::extend_extents;
 use crate::tier::read::{complete_read, has_bucket, is_tiered};
 use crate::visibility::{ReadLimit, lane_visibility};
@@ -97,6 +97,9 @@ impl ReadRouter {
         from: Offset,
         limit: usize,
     ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
+        if self.peer_purges().borrow().as_ref().is_none_or(|purges| purges.contains_key(&lane.stream)) {
+            check_no_missed_purge(self, lane).boxed().await?;
+        }
         let purge = LanePurge::covering(&self.catalog().state(), lane, from);
         match purge {
             Some(purge) => read_without_stale_values(self, purge, lane, from, limit).boxed().await,

@@ -145,6 +145,24 @@ impl PeerReadClient<'_> {
         read.map(|(batches, _, is_stale)| (batches, is_stale))
     }
 
+    /// Makes a node of this region remove its replica's [stale values](crate::stale_values).
+    pub async fn remove_stale_values(
+        self,
+        node: NodeId,
+        lane: Lane,
+        purge_generation: u64,
+    ) -> Result<(), PeerError> {
+        let request = v1::ReadLaneRequest {
+            call: self.call_header(node),
+            lane: Some(lane.into()),
+            from: u64::MAX,
+            purge_generation,
+            removes_stale_values: true,
+            ..Default::default()
+        };
+        self.await_unless_unreachable(node, self.client(node)?.read_lane(request)).await.map(drop)
+    }
+
     async fn read_lane_once(
         self,
         node: NodeId,
@@ -161,6 +179,7 @@ impl PeerReadClient<'_> {
             purge_generation: LanePurge::covering(&self.0.catalog().state(), lane, from)
                 .map_or(0, |purge| purge.generation),
             includes_stale_values,
+            removes_stale_values: false,
         };
         let mut client = self.client(node)?;
         self.await_unless_unreachable(node, async {

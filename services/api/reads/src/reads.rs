@@ -12,6 +12,7 @@ use meridian_types::{Lane, Offset};
 
 use crate::bucket::access::TierAccess;
 use crate::compaction_holds::CompactionHolds;
+use crate::compaction_progress::PeerPurges;
 use crate::context::NodeContext;
 use crate::erased_arc::ErasedArc;
 use crate::origin_ends_cache::OriginEndsCache;
@@ -38,6 +39,7 @@ struct Inner {
     never_mirrored_offsets_cache: NeverMirroredOffsetsCache,
     overview_state: OverviewState,
     compaction_holds: CompactionHolds,
+    peer_purges: PeerPurges,
 }
 
 /// Reads lanes from any node of this region, or from other regions. Cheap to clone.
@@ -60,6 +62,7 @@ impl ReadRouter {
             never_mirrored_offsets_cache: NeverMirroredOffsetsCache::default(),
             overview_state: OverviewState::default(),
             compaction_holds: CompactionHolds::default(),
+            peer_purges: PeerPurges::new(None),
         }))
     }
 
@@ -98,6 +101,10 @@ impl ReadRouter {
 
     pub fn compaction_holds(&self) -> &CompactionHolds {
         &self.0.compaction_holds
+    }
+
+    pub fn peer_purges(&self) -> &PeerPurges {
+        &self.0.peer_purges
     }
 
     /// Returns the offset before which log compaction may have removed events of a lane.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use meridian_batch::{BatchError, BatchLimits, BatchView, clear_transactional_flag, decode_batch};
 use meridian_shard::LaneCompaction;
 use meridian_storage::index::TransactionStatus;
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Hlc, Lane, NodeId, Offset};
 use meridian_wire::{ApiError, Reason};
 
@@ -43,6 +44,29 @@ pub async fn wait_for_purge(reads: &ReadRouter, lane: Lane, generation: u64) -> 
     }
     let message = format!("this node does not know of the last log compaction of lane {lane} yet; try again");
     Err(ApiError::new(Reason::NotReady, message))
+}
+
+/// Fails if another node knows of a purge that neither this node's catalog nor its lane has reached. A purge waits for every
+/// node, so an ordinary restart passes this check, even without a catalog majority.
+pub(crate) async fn check_no_missed_purge(reads: &ReadRouter, lane: Lane) -> Result<(), ApiError> {
+    let (catalog, mut purges) = (reads.catalog().state(), reads.peer_purges().subscribe());
+    let horizon = catalog.compaction_horizon(lane.stream);
+    if horizon.is_some() || catalog.compaction_policy(lane.stream).is_some() {
+        let _ = purges.wait_for(Option::is_some).await;
+    }
+    let purged = purges.borrow().as_ref().and_then(|purges| purges.get(&lane.stream).copied());
+    let Some(generation) = purged.filter(|_| lane.partition != ORDER_PARTITION) else { return Ok(()) };
+    let is_unaffected = horizon.is_some_and(|horizon| {
+        horizon.generation >= generation
+            && horizon.compact_before.next(lane.origin, lane.partition) == Offset::ZERO
+    });
+    let reader = reads.shard_host().reader();
+    if is_unaffected
+        || run_blocking(move || LaneProgress::load(&reader, lane)).await?.generation >= generation
+    {
+        return Ok(());
+    }
+    wait_for_purge(reads, lane, generation).await
 }
 
 /// Whether this node is a member of the lane's shard, even if it serves no reads at the moment.
@@ -95,6 +119,30 @@ pub(crate) async fn read_without_stale_values(
     Ok((batches.map_err(|error| damaged_batch_error(lane, from, &error))?, end))
 }
 
+/// Runs [`remove_stale_values`] on each of the region's replicas. One success suffices, because their holes add up.
+///
+/// # Errors
+/// NOT_READY.
+pub async fn remove_stale_values_in_region(reads: &ReadRouter, lane: Lane) -> Result<(), ApiError> {
+    let Some(purge) = LanePurge::covering(&reads.catalog().state(), lane, Offset::ZERO) else {
+        return Ok(());
+    };
+    let mut result = Err("it has no replica".to_owned());
+    for node in members_of(reads, lane) {
+        let removal = match node == reads.local_node().node {
+            true => Box::pin(remove_stale_values(reads, lane)).await.map_err(PeerError::Rejected),
+            false => Box::pin(reads.peers().remove_stale_values(node, lane, purge.generation)).await,
+        };
+        result = result.or(removal.map_err(|error| match error {
+            PeerError::Rejected(error) => format!("node {node}: {}", error.message),
+            PeerError::Unreachable(problem) => format!("node {node}: {problem}"),
+        }));
+    }
+    result.map_err(|problem| {
+        ApiError::new(Reason::NotReady, format!("cannot remove deleted keys from lane {lane}: {problem}"))
+    })
+}
+
 /// Removes from this node's replica what its reads hide. Unlike a pass of log compaction, this works after a divergence.
 ///
 /// # Errors
@@ -103,7 +151,10 @@ pub async fn remove_stale_values(reads: &ReadRouter, lane: Lane) -> Result<(), A
     let Some(purge) = LanePurge::covering(&reads.catalog().state(), lane, Offset::ZERO) else {
         return Ok(());
     };
-    if !is_replica_of(reads, lane) || !is_lane_stale(reads, lane).await? {
+    if !reads.shard_of(lane).is_some_and(|shard| reads.region().serves_reads(shard)) {
+        return Err(ApiError::new(Reason::NotReady, "its replica serves no reads yet; try again"));
+    }
+    if !is_lane_stale(reads, lane).await? {
         return Ok(());
     }
     let mut kept =
@@ -127,9 +178,7 @@ pub async fn remove_stale_values(reads: &ReadRouter, lane: Lane) -> Result<(), A
         }
     }
     let result = Box::pin(reads.shard_host().compact_lanes(vec![kept])).await;
-    result.map(drop).map_err(|error| {
-        ApiError::new(Reason::NotReady, format!("cannot remove deleted keys from lane {lane}: {error}"))
-    })
+    result.map(drop).map_err(|error| ApiError::new(Reason::NotReady, error.to_string()))
 }
 
 async fn compare_with_replicas(

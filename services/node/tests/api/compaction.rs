@@ -9,12 +9,20 @@ use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind;
 use meridian_wire::v1::log_compaction_status::State;
 use meridian_wire::v1::queue_service_client::QueueServiceClient;
+use meridian_wire::v1::subscribe_response::Response;
+use meridian_wire::v1::subscribe_start::From;
 use tokio::time::{sleep, timeout};
 
+use crate::kafka_client::{KafkaClient, add_kafka_listener};
 use crate::late_events::{STREAM, wait_for_segment};
 use crate::link_controls::{pause, resume};
 use crate::mirror_retention::enable_fast_retention;
+use crate::residency::is_on_disk;
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, values_by_partition};
 use crate::support::*;
+use crate::survival::survive;
+use crate::survival_publish::{move_home, wait_for_home};
+use crate::tiering::verify_regions;
 
 /// Long enough for a pass and a purge, if nothing prevents them.
 const COMPACTION_TIME: Duration = Duration::from_secs(5);
@@ -301,4 +309,116 @@ async fn group_and_queue_finish_after_their_pending_events_are_compacted() {
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_that_a_failover_hides_is_erased_before_the_home_returns() {
+    simulate!();
+    let nodes = Box::pin(TestNode::start_regions(&["us", "eu", "ap"], |config| {
+        enable_fast_retention(config);
+        add_kafka_listener(config);
+    }))
+    .await;
+    let (us, eu) = (table(&nodes[0]), table(&nodes[1]));
+    survive(&us.node.config.listen.client.to_string(), "us").await;
+    us.node.create_stream("orders", 1).await;
+    us.create(compacted()).await;
+    wait_for_home(&nodes, "us").await;
+    us.write("a1 b1").await;
+    for node in nodes[1..].iter().rev() {
+        table(node).wait_for("0:a1 1:b1").await;
+        pause(node).await;
+    }
+    for end in [3, 4] {
+        let (mut kafka, mut batch) = (KafkaClient::connect(us.node).await, BatchBuilder::new(Codec::None));
+        batch.push(&Event { key: Some("a".into()), ..event("hidden-value") }).unwrap();
+        kafka.send_produce(STREAM, batch.build().unwrap(), -1, 30_000).await;
+        wait_until("us stores the event", async || us.node.end_offset(STREAM, 0).await == end).await;
+    }
+    move_home(&nodes, "eu", true).await;
+    assert!(is_on_disk(us.node, "hidden-value"));
+    eu.write("a").await;
+    resume(&nodes[1]).await;
+    resume(&nodes[2]).await;
+    for node in &nodes {
+        table(node).wait_for("1:b1").await;
+        wait_until("the value is erased", async || !is_on_disk(node, "hidden-value")).await;
+    }
+    wait_until("the regions agree", async || verify_regions(&nodes, STREAM).await.agree).await;
+    move_home(&nodes, "us", false).await;
+    us.write("b2").await;
+    eu.wait_for("4:b2").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_a_catalog_majority_only_a_rolled_back_node_refuses_reads() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap", "sa"], enable_fast_retention).await;
+    table(&nodes[0]).create(compacted()).await;
+    table(&nodes[0]).write("a1 b1").await;
+    table(&nodes[3]).wait_for("0:a1 1:b1").await;
+    stop(&mut nodes[3]).await;
+    let data_dir = nodes[3].config.data_dir().canonicalize().unwrap();
+    let snapshot = data_dir.with_extension("snapshot");
+    assert!(
+        std::process::Command::new("cp").arg("-a").args([&data_dir, &snapshot]).status().unwrap().success()
+    );
+    nodes[3].restart().await;
+    table(&nodes[0]).write("a").await;
+    table(&nodes[2]).wait_for("1:b1").await;
+    for node in &mut nodes {
+        stop(node).await;
+    }
+    std::fs::remove_dir_all(&data_dir).unwrap();
+    std::fs::rename(snapshot, data_dir).unwrap();
+
+    let mut results = Vec::new();
+    for node in &mut nodes[2..] {
+        node.restart().await;
+        let mut reader = SubscriptionReader::open(node, STREAM, from_earliest(), AMPLE_CREDIT_BYTES).await;
+        results.push(loop {
+            match reader.next().await {
+                Ok(Response::Batch(batch)) => break Ok(values_by_partition(&[batch])[&0].concat()),
+                Ok(_) => {}
+                Err(error) => break Err(error.message.contains("last log compaction")),
+            }
+        });
+    }
+    assert_eq!(results, [Ok("b1".to_owned()), Err(true)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reconnecting_latest_by_key_reader_gets_a_gap_only_for_a_later_purge() {
+    simulate!();
+    let node = TestNode::start_with(enable_fast_retention).await;
+    let table = table(&node);
+    table.create(compacted()).await;
+    table.write("a1 b1 b c1").await;
+    table.wait_for("0:a1 3:c1").await;
+    let mut start = v1::SubscribeStart {
+        stream: Some(stream_ref(STREAM)),
+        credit_bytes: AMPLE_CREDIT_BYTES,
+        latest_by_key: true,
+        ..Default::default()
+    };
+    let started = SubscriptionReader::start(&node, start.clone()).await.started_response;
+    let mut cursor = Box::pin(table.client().latest(STREAM)).await.unwrap().cursor;
+    let (lane, _) = cursor.lanes().next().unwrap();
+    cursor.set(lane.origin, lane.partition, meridian_types::Offset(1));
+    start.from = Some(From::Cursor(cursor.to_bytes().into()));
+    start.initial_purge_generation = started.initial_purge_generation;
+    let resumes_with_gap = async || {
+        let mut reader = SubscriptionReader::start(&node, start.clone()).await;
+        loop {
+            match reader.next().await.unwrap() {
+                Response::Gap(_) => return true,
+                Response::Mark(mark) if mark.caught_up => return false,
+                _ => {}
+            }
+        }
+    };
+    assert!(!resumes_with_gap().await);
+    table.write("a").await;
+    table.wait_for("3:c1").await;
+    assert!(resumes_with_gap().await);
 }

@@ -264,7 +264,7 @@ async fn fail_first_job_and_commit(node: &TestNode, stream: &str) -> Lane {
     lane
 }
 
-fn is_on_disk(node: &TestNode, text: &str) -> bool {
+pub fn is_on_disk(node: &TestNode, text: &str) -> bool {
     let data_dir = node.config.file.parent().unwrap();
     let grep = std::process::Command::new("grep").args(["-rlF", text]).arg(data_dir).output();
     !grep.unwrap().stdout.is_empty()

@@ -3,7 +3,7 @@
 use meridian_reads::excluded_commits::excluded_producer;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::peers::PeerError;
-use meridian_reads::stale_values::remove_stale_values;
+use meridian_reads::stale_values::remove_stale_values_in_region;
 use meridian_region::{BatchOutcome, RemoteBatch, RemoteLaneReader};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Hlc, Lane, NodeId, Offset};
@@ -32,7 +32,7 @@ pub(super) async fn remove_stale_values_before_rewind(
         for row in &repair.lanes {
             let lane = Lane::try_from(&row.lane.unwrap_or_default())?;
             if lane.origin == admin.reads().shard_host().local_origin() {
-                Box::pin(remove_stale_values(admin.reads(), lane)).await?;
+                Box::pin(remove_stale_values_in_region(admin.reads(), lane)).await?;
             }
         }
     }

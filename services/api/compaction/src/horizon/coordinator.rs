@@ -87,7 +87,19 @@ fn start_survey(catalog: &Catalog, stream: StreamId) -> Option<StreamSurvey> {
             .map(|tier| tier.compacted_generation)
             .min(),
         repartitioned_late_segments: repartitioned_late_segments(catalog, row),
+        quarantine_starts: quarantine_starts(catalog, stream),
     })
+}
+
+fn quarantine_starts(catalog: &Catalog, stream: StreamId) -> BTreeMap<Lane, Offset> {
+    let lanes =
+        catalog.compaction_horizon(stream).into_iter().flat_map(|horizon| horizon.compact_before.lanes());
+    let starts = lanes.filter_map(|(lane, end)| {
+        let tail = catalog.homes().quarantined_tail_start(lane).map(|start| start..end);
+        let mut ranges = catalog.homes().quarantined_ranges(lane).chain(tail);
+        Some((lane, ranges.find(|range| range.start < end && end <= range.end)?.start))
+    });
+    starts.collect()
 }
 
 fn repartitioned_late_segments(catalog: &Catalog, row: &StreamRow) -> Vec<usize> {
@@ -273,6 +285,7 @@ impl Coordinator {
                         compact_before: advance.compact_before.to_bytes().into(),
                         newest_event_ms: newest_event_time.0,
                         purges: advance.purges,
+                        fences_tiers: survey.is_at_late_segment_end(),
                     };
                     confirmed.insert(stream, command);
                 }

@@ -162,6 +162,8 @@ pub struct StreamSurvey {
     pub tier_generation: Option<u64>,
     /// The indexes of the home's late segments whose events a write to another partition can hide, in ascending order.
     pub repartitioned_late_segments: Vec<usize>,
+    /// For each lane whose horizon ends in quarantined events, the offset at which those start.
+    pub quarantine_starts: BTreeMap<Lane, Offset>,
 }
 
 impl StreamSurvey {
@@ -238,10 +240,9 @@ impl StreamSurvey {
             .any(|copy| Duration::from_millis(copy.dirty_age_ms) > limit)
     }
 
-    /// Returns the end of a late segment at which the horizon must stop until all copies have removed its hidden events.
-    /// Beyond it, the writes that hide them can be superseded or purged.
-    fn late_barrier(&self) -> Option<Cursor> {
-        let (home, current) = (self.home.as_ref()?, &self.horizon.compact_before);
+    /// Returns the ends of the repartitioned late segments that the horizon has not gone beyond.
+    fn late_segment_ends(&self) -> Vec<Cursor> {
+        let (Some(home), current) = (&self.home, &self.horizon.compact_before) else { return Vec::new() };
         let end_of_segment = |index: &usize| {
             let mut cursor = Cursor::start(current.stream);
             for &lane in self.shards.keys() {
@@ -249,18 +250,35 @@ impl StreamSurvey {
                     .spans(lane.partition)
                     .filter(|span| span.segment_index <= *index && span.origin == lane.origin);
                 let end = spans.map(|span| span.lane_end).max().unwrap_or_default();
-                let end = self.without_lost_events(lane, end).max(offset_in(current, lane).min(end));
+                let mut end = self.without_lost_events(lane, end).max(offset_in(current, lane).min(end));
+                if self.quarantine_starts.get(&lane).is_some_and(|start| *start <= end) {
+                    end = end.max(offset_in(current, lane));
+                }
                 if end > Offset::ZERO {
                     cursor.set(lane.origin, lane.partition, end);
                 }
             }
             cursor
         };
-        self.repartitioned_late_segments.iter().map(end_of_segment).find(|end| {
-            end.has_reached(current)
-                && (!current.has_reached(end)
-                    || self.check_all_compacted(self.horizon.generation, current).is_err())
+        self.repartitioned_late_segments
+            .iter()
+            .map(end_of_segment)
+            .filter(|end| end.has_reached(current))
+            .collect()
+    }
+
+    /// Returns the end of a late segment at which the horizon must stop until all copies have removed its hidden events.
+    /// Beyond it, the writes that hide them can be superseded or purged.
+    fn late_barrier(&self) -> Option<Cursor> {
+        let current = &self.horizon.compact_before;
+        self.late_segment_ends().into_iter().find(|end| {
+            !current.has_reached(end) || self.check_all_compacted(self.horizon.generation, current).is_err()
         })
+    }
+
+    /// Whether the horizon is at such an end. An unfinished upload may then still contain the hidden events.
+    pub fn is_at_late_segment_end(&self) -> bool {
+        self.late_segment_ends().iter().any(|end| self.horizon.compact_before.has_reached(end))
     }
 
     /// Returns the furthest cursor that may be compacted, or `None` while a home stream's closed segments are younger than

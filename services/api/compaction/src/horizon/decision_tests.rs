@@ -69,6 +69,7 @@ fn survey_of(us: NodeReport, eu: NodeReport) -> StreamSurvey {
         has_unreachable_node: false,
         tier_generation: None,
         repartitioned_late_segments: Vec::new(),
+        quarantine_starts: BTreeMap::new(),
     }
 }
 
@@ -284,6 +285,7 @@ fn horizon_waits_at_late_events_that_another_partition_may_hide() {
         home.spans(Partition(0)).filter(|span| span.is_late).map(|span| span.segment_index).collect();
     survey.home = Some(Arc::new(home));
     assert_eq!(decide(&survey, &[DAY, DAY + 1]), advanced(20, 30, false));
+    assert!(!survey.is_at_late_segment_end());
 
     (survey.horizon.generation, survey.horizon.compact_before) = (3, cursor(20, 30));
     assert_eq!(decide(&survey, &[DAY, 2 * DAY]), paused(Pause::LaggingNode));
@@ -294,4 +296,10 @@ fn horizon_waits_at_late_events_that_another_partition_may_hide() {
         (copy.generation, copy.compacted_before) = (3, copy.end.min(30));
     }
     assert_eq!(decide(&survey, &[DAY, DAY + 1]), advanced(20, 99, true));
+    assert!(survey.is_at_late_segment_end());
+
+    survey.horizon.compact_before = cursor(25, 30);
+    assert!(!survey.is_at_late_segment_end());
+    survey.quarantine_starts.insert(lane(US), Offset(20));
+    assert!(survey.is_at_late_segment_end(), "quarantined events hide nothing");
 }

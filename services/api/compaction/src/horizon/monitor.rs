@@ -313,9 +313,13 @@ impl LaneMeasurement {
         for extent in extents {
             let lane = extent.lane;
             let Some(state) = states.get(&lane) else { continue };
-            let lane_report = self.measure_lane(state, extent)?;
+            let progress = LaneProgress::load(&self.reader, lane)?;
+            let lane_report = self.measure_lane(state, extent, progress)?;
             oldest_ms = oldest_ms.max(lane_report.dirty_age_ms);
-            let uncompacted_from = Offset(lane_report.compacted_before).max(extent.local_start);
+            let uncompacted_from = match progress.is_skipped {
+                true => extent.local_start,
+                false => progress.compacted_before.max(extent.local_start),
+            };
             if self.policy.max_lag.is_some() && uncompacted_from < offset_in(&self.horizon, lane) {
                 oldest_ms = oldest_ms.max(self.now.0 - self.first_received_at(lane, uncompacted_from)?.0);
             }
@@ -335,12 +339,16 @@ impl LaneMeasurement {
         &self,
         state: &LaneState,
         extent: StoredLaneExtent,
+        progress: LaneProgress,
     ) -> Result<v1::LaneCompactionReport, ReadError> {
         let (lane, visible) = (extent.lane, extent.visible());
         let quarantine_start = self.catalog.homes().quarantined_tail_start(lane);
         let visible_end = visible.end_offset.min(quarantine_start.unwrap_or(Offset(u64::MAX)));
-        let stable_end = visible.last_stable_offset.min(visible_end);
-        let progress = LaneProgress::load(&self.reader, lane)?;
+        let mut stable_end = visible.last_stable_offset.min(visible_end);
+        if quarantine_start == Some(stable_end) {
+            // No reader will receive the tail, so the horizon can pass it.
+            stable_end = extent.end_offset;
+        }
         let mut report = v1::LaneCompactionReport {
             lane: Some(lane.into()),
             end: extent.end_offset.0,
@@ -354,7 +362,7 @@ impl LaneMeasurement {
         };
         let start = offset_in(&self.horizon, lane).max(extent.start_offset);
         let known = self.monitor.findings.lock().dirty_ranges.remove(&lane);
-        if start < visible_end {
+        if start < visible_end.max(stable_end) {
             let dirty = self.extend_dirty_range(lane, state, known, start..stable_end.max(start))?;
             report.eligible_end = dirty.offsets.end.min(stable_end).0;
             report.dirty_bytes = dirty.bytes;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::future::join_all;
 use meridian_gateway::Gateway;
 use meridian_mirror::{PeerHello, PeerValidator};
 use meridian_reads::residency::may_send_stream_to_region;
@@ -11,7 +12,7 @@ use meridian_types::{Cursor, Lane, NodeId, ShardId, StreamId, Timestamp};
 use meridian_wire::v1::node_compaction_service_client::NodeCompactionServiceClient;
 use meridian_wire::v1::node_compaction_service_server::{NodeCompactionService, NodeCompactionServiceServer};
 use meridian_wire::{ApiError, Reason, v1};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Extensions, Request, Response, Status};
 
@@ -21,6 +22,9 @@ use super::monitor::CompactionMonitor;
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 const CATALOG_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A node omits the remaining tiered streams after this time, so that a hanging bucket does not pause the other streams.
+const TIERED_REPORTS_TIMEOUT: Duration = Duration::from_secs(7);
+const PURGE_QUERY_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Enough for the report on a stream with the maximum number of lanes.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
@@ -71,6 +75,19 @@ impl NodeCompactionService for NodeCompactionServer {
         Ok(Response::new(v1::ListDueStreamsResponse { stream_ids: monitor.due_streams() }))
     }
 
+    async fn list_purges(
+        &self,
+        request: Request<v1::ListPurgesRequest>,
+    ) -> Result<Response<v1::ListPurgesResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (monitor, _) = self.validate(request.from, request.to_node, &extensions)?;
+        let catalog = monitor.gateway.catalog().state();
+        let purged = catalog.compaction_horizons().filter(|horizon| horizon.purge_generation > 0);
+        let generations =
+            purged.map(|horizon| (horizon.compact_before.stream.0, horizon.purge_generation)).collect();
+        Ok(Response::new(v1::ListPurgesResponse { generations }))
+    }
+
     async fn read_compaction(
         &self,
         request: Request<v1::ReadCompactionRequest>,
@@ -97,15 +114,21 @@ async fn local_reports(
         ));
     }
     let (catalog, now) = (gateway.catalog().state(), gateway.clock().now().min(Timestamp(request.now_ms)));
-    let mut streams = BTreeMap::new();
+    let (mut streams, started_at) = (BTreeMap::new(), Instant::now());
     for cursor in &request.cursors {
         let cursor = Cursor::from_bytes(cursor)
             .map_err(|error| ApiError::new(Reason::InvalidArgument, error.to_string()))?;
         let stream = cursor.stream;
         if catalog.node(sender).is_some_and(|node| may_send_stream_to_region(&catalog, node.region, stream)) {
-            match Box::pin(monitor.report(cursor, now)).await {
-                Ok(report) => drop(streams.insert(stream.0, report)),
-                Err(error) => tracing::debug!(%stream, %error, "failed to report on a compacted stream"),
+            let report = Box::pin(monitor.report(cursor, now));
+            let report =
+                match catalog.tiers().get(stream, gateway.shard_host().local_origin().region).is_some() {
+                    true => timeout_at(started_at + TIERED_REPORTS_TIMEOUT, report).await,
+                    false => Ok(report.await),
+                };
+            match report {
+                Ok(Ok(report)) => drop(streams.insert(stream.0, report)),
+                failure => tracing::debug!(%stream, ?failure, "failed to report on a compacted stream"),
             }
         }
     }
@@ -126,6 +149,47 @@ pub(super) async fn list_due_streams(monitor: &CompactionMonitor, node: NodeId) 
     let request = v1::ListDueStreamsRequest { from: Some(local_node.to_hello()), to_node: node.0 };
     let mut client = connect(&monitor.gateway, node).ok()?;
     Some(timeout(LIST_TIMEOUT, client.list_due_streams(request)).await.ok()?.ok()?.into_inner().stream_ids)
+}
+
+async fn list_purges(gateway: &Gateway, node: NodeId) -> Option<v1::ListPurgesResponse> {
+    let request = v1::ListPurgesRequest { from: Some(gateway.local_node().to_hello()), to_node: node.0 };
+    let mut client = connect(gateway, node).ok()?;
+    Some(timeout(LIST_TIMEOUT, client.list_purges(request)).await.ok()?.ok()?.into_inner())
+}
+
+/// Tells the read path which purges the other nodes know, until this node's catalog has caught up. The catalog may have been
+/// rolled back with the disk. Never returns.
+pub async fn find_missed_purges(gateway: Gateway) {
+    let ask_nodes = async {
+        let (mut purges, mut answered) = (BTreeMap::<StreamId, u64>::new(), vec![gateway.local_node().node]);
+        loop {
+            let mut nodes = gateway.reads().nodes_in(|_| true);
+            nodes.retain(|node| !answered.contains(node));
+            let queries: Vec<_> = nodes.iter().map(|node| list_purges(&gateway, *node)).collect();
+            for (response, node) in join_all(queries).await.into_iter().zip(nodes) {
+                let Some(response) = response else { continue };
+                answered.push(node);
+                for (stream, generation) in response.generations {
+                    let known = purges.entry(StreamId(stream)).or_default();
+                    *known = generation.max(*known);
+                }
+            }
+            gateway.reads().peer_purges().send_replace(Some(purges.clone()));
+            sleep(PURGE_QUERY_RETRY_DELAY).await;
+        }
+    };
+    let catch_up = async {
+        while Box::pin(gateway.catalog().read_barrier(CATALOG_WAIT_TIMEOUT)).await.is_err() {
+            sleep(PURGE_QUERY_RETRY_DELAY).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = catch_up => {}
+        () = ask_nodes => {}
+    }
+    gateway.reads().peer_purges().send_replace(Some(BTreeMap::new()));
+    std::future::pending::<()>().await;
 }
 
 fn report_request(gateway: &Gateway, node: NodeId, cursors: &[&Cursor]) -> v1::ReadCompactionRequest {

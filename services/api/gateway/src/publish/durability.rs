@@ -239,12 +239,11 @@ impl Gateway {
             return Err(invalid_argument("invalid value 0 for regions: expected the number of regions that must store the event, at least 1".to_owned()));
         }
         self.check_region_count(request.regions, &row)?;
-        let (mut frame_offset, mut found) = (offset, self.find_frame(lane, offset).await?);
+        let mut found = self.find_frame(lane, offset).await?;
         // The last frame before the horizon stands in for compacted ones. Offsets of an earlier era may be lost instead.
         let horizon = self.reads().compacted_before(lane);
         if found.is_none() && offset < horizon && offset.era() == horizon.era() {
-            frame_offset = Offset(horizon.0 - 1);
-            found = self.find_frame(lane, frame_offset).await?;
+            found = self.find_frame(lane, Offset(horizon.0 - 1)).await?;
         }
         if found.is_none()
             && let position @ Some(_) =
@@ -264,7 +263,7 @@ impl Gateway {
         self.wait_for_regions(frame, request.regions, deadline).await;
         self.set_durable_regions(&mut position, frame, request.regions);
         if needs_confirmation(&self.catalog().state(), lane, offset) {
-            Box::pin(confirm_batch(self.reads(), lane, frame_offset, (frame.seq, hlc), deadline)).await?;
+            Box::pin(confirm_batch(self.reads(), lane, offset, (frame.seq, hlc), deadline)).await?;
             if position.missing_regions > 0 {
                 return Err(Unconfirmed::TimedOut.into());
             }

@@ -1,5 +1,7 @@
 //! Advances compaction horizons, unless the state from which the coordinator chose them has changed.
 
+use std::sync::Arc;
+
 use meridian_types::{RegionId, ShardNo, StreamId, Timestamp};
 use meridian_wire::v1;
 
@@ -42,7 +44,7 @@ pub(super) fn advance_horizons(
     command: v1::CatalogAdvanceHorizons,
     at: Timestamp,
 ) -> Reply {
-    let mut horizons = catalog.compaction_horizons.clone();
+    let (mut horizons, mut tiers) = (catalog.compaction_horizons.clone(), catalog.tiers.clone());
     for advance in command.streams {
         let cursor = parse_cursor(&advance.compact_before)?;
         let is_current = advance.precondition.is_some()
@@ -55,6 +57,18 @@ pub(super) fn advance_horizons(
         }
         let mut horizon =
             catalog.compaction_horizon(row.id).cloned().unwrap_or_else(|| CompactionHorizon::start(row.id));
+        if advance.fences_tiers {
+            if catalog.tiers.region_blocking_purge(row.id, horizon.generation).is_some() {
+                continue;
+            }
+            for tier in catalog.tiers.of_stream(row.id).filter(|tier| !tier.is_erasing) {
+                if let Some(tier) =
+                    tiers.regions.get_mut(&tier.region).and_then(|region| region.streams.get_mut(&row.id))
+                {
+                    Arc::make_mut(tier).version += 1;
+                }
+            }
+        }
         let newest_event_time = Timestamp(advance.newest_event_ms);
         let position =
             HorizonPosition { generation: horizon.generation + 1, cursor, reached_at: at, newest_event_time };
@@ -66,6 +80,6 @@ pub(super) fn advance_horizons(
             horizons.insert_mut(row.id, horizon);
         }
     }
-    catalog.compaction_horizons = horizons;
+    (catalog.compaction_horizons, catalog.tiers) = (horizons, tiers);
     Ok(CommandOutcome::HorizonsAdvanced)
 }

@@ -40,6 +40,7 @@ fn advance(catalog: &Catalog, to: &Cursor, purges: bool) -> CatalogChange {
         compact_before: to.to_bytes().into(),
         newest_event_ms: 3,
         purges,
+        fences_tiers: false,
     };
     CatalogChange::AdvanceHorizons(v1::CatalogAdvanceHorizons { streams: vec![advance] })
 }

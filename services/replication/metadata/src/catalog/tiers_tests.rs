@@ -121,6 +121,30 @@ fn a_purge_waits_for_the_bucket_and_then_rejects_older_values() {
 }
 
 #[test]
+fn a_fence_waits_for_the_bucket_and_then_rejects_an_earlier_upload() {
+    let mut catalog = tiered_catalog();
+    let advance_to = |catalog: &mut Catalog, offset| {
+        let mut cursor = Cursor::start(STREAM);
+        cursor.set(Origin::first(US), Partition(0), Offset(offset));
+        let streams = vec![v1::CatalogHorizonAdvance {
+            precondition: horizon_precondition(catalog, STREAM),
+            compact_before: cursor.to_bytes().into(),
+            fences_tiers: true,
+            ..Default::default()
+        }];
+        apply(catalog, CatalogChange::AdvanceHorizons(v1::CatalogAdvanceHorizons { streams })).unwrap();
+        catalog.compaction_horizon(STREAM).unwrap().generation
+    };
+    assert_eq!([advance_to(&mut catalog, 5), advance_to(&mut catalog, 9)], [1, 1]);
+    commit(&mut catalog, |tier| tier.compacted_generation = 1).unwrap();
+    let row = catalog.tiers().get(STREAM, EU).unwrap().clone();
+    assert_eq!(advance_to(&mut catalog, 9), 2);
+    assert!(
+        apply(&mut catalog, CatalogChange::commit_tier(&row, &row)).unwrap_err().contains("current version")
+    );
+}
+
+#[test]
 fn a_key_is_dropped_only_when_no_manifest_needs_it() {
     let mut catalog = tiered_catalog();
     assert_eq!(change(&mut catalog, TierChange::RequestRotation(TENANT.0)), Ok(true));

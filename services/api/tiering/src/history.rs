@@ -80,6 +80,14 @@ async fn find_divergence(
     lane_end: Offset,
 ) -> Result<Option<Offset>, TierError> {
     let (mut end, mut divergence) = (tier.end.min(lane_end), None);
+    let LaneSource { reads, lane, node } = source;
+    if node.is_none() && reads.shard_of(lane).is_some_and(|shard| reads.region().serves_reads(shard)) {
+        // Reading an evicted offset would download a block, only to compare the tier with itself.
+        let (stored, _) = Box::pin(reads.read_volume(lane, Offset(end.0.saturating_sub(1)), 1)).await?;
+        if stored.first().is_some_and(|batch| batch.event_count == 0) {
+            return Ok(None);
+        }
+    }
     // The second read steps over a hole.
     for _ in 0..2 {
         let Some(last) = end.0.checked_sub(1).map(Offset) else { break };

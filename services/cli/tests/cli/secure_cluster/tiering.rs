@@ -36,6 +36,7 @@ fn tiers_rotates_fills_and_restores_a_stream() {
     run("backup restore backups --stream orders --as copy");
     assert_eq!(tiering("copy")["local_retention_ms"], 1000);
     run("stream update orders --no-tiering");
+    assert!(run("stream update orders --log-compaction on --json").contains("has no effect"));
     assert_eq!(tiering("orders")["enabled"], false);
     for stream in ["orders", "copy"] {
         assert_eq!(run(&format!("consume {stream} --until-caught-up")), "1\n");

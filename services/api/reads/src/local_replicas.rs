@@ -213,7 +213,7 @@ impl ReadRouter {
             Box::pin(self.resolve_transaction_outcomes(lane, &mut batches, lane_read.lane_end_offset))
                 .await?;
         }
-        if catalog.restores().last_shard_restore() > 0 {
+        if catalog.restores().last_shard_restore() > 0 || catalog.origin_has_ended(lane.origin) {
             mark_lost_events(&mut batches);
         }
         abort_quarantined_batches(&catalog, lane, &mut batches);

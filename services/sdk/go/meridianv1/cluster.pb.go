@@ -2443,7 +2443,9 @@ type NodeCondition struct {
 	// Unset if scrubbing is off, and before release 0.4.0.
 	Scrub *ScrubStatus `protobuf:"bytes,240,opt,name=scrub,proto3" json:"scrub,omitempty"`
 	// Number of damaged or missing volume files that have not been replaced yet.
-	DamagedFiles  uint64 `protobuf:"varint,241,opt,name=damaged_files,json=damagedFiles,proto3" json:"damaged_files,omitempty"`
+	DamagedFiles uint64 `protobuf:"varint,241,opt,name=damaged_files,json=damagedFiles,proto3" json:"damaged_files,omitempty"`
+	// Why the node cannot use its region's bucket. Empty if it can, or has no bucket.
+	BucketFault   string `protobuf:"bytes,242,opt,name=bucket_fault,json=bucketFault,proto3" json:"bucket_fault,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2560,6 +2562,13 @@ func (x *NodeCondition) GetDamagedFiles() uint64 {
 		return x.DamagedFiles
 	}
 	return 0
+}
+
+func (x *NodeCondition) GetBucketFault() string {
+	if x != nil {
+		return x.BucketFault
+	}
+	return ""
 }
 
 // How recently a node has checked all its stored data for damage.
@@ -5633,7 +5642,9 @@ type RepairedLane struct {
 	// Name of the region that receives the events, if the stream's home is not the lane's origin.
 	HomeRegion string `protobuf:"bytes,312,opt,name=home_region,json=homeRegion,proto3" json:"home_region,omitempty"`
 	// The current phase has copied the evicted events before this offset from tiered storage.
-	CopiedOffset  *uint64 `protobuf:"varint,350,opt,name=copied_offset,json=copiedOffset,proto3,oneof" json:"copied_offset,omitempty"`
+	CopiedOffset *uint64 `protobuf:"varint,350,opt,name=copied_offset,json=copiedOffset,proto3,oneof" json:"copied_offset,omitempty"`
+	// Set while the repair examines the transactions before `copied_offset`.
+	SharedEvents  *SharedEventScan `protobuf:"bytes,351,opt,name=shared_events,json=sharedEvents,proto3" json:"shared_events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5738,6 +5749,77 @@ func (x *RepairedLane) GetCopiedOffset() uint64 {
 	return 0
 }
 
+func (x *RepairedLane) GetSharedEvents() *SharedEventScan {
+	if x != nil {
+		return x.SharedEvents
+	}
+	return nil
+}
+
+// The progress of two passes over the events that a tiered lane had before it diverged.
+type SharedEventScan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Position of the first pass, which finds the transactions that were open at the divergence.
+	ScannedOffset uint64 `protobuf:"varint,1,opt,name=scanned_offset,json=scannedOffset,proto3" json:"scanned_offset,omitempty"`
+	// First offset of each transaction that is open at `scanned_offset`, by producer ID.
+	OpenTransactions map[int64]uint64 `protobuf:"bytes,2,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Position of the second pass, which publishes their committed events.
+	PublishedOffset uint64 `protobuf:"varint,3,opt,name=published_offset,json=publishedOffset,proto3" json:"published_offset,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *SharedEventScan) Reset() {
+	*x = SharedEventScan{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SharedEventScan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SharedEventScan) ProtoMessage() {}
+
+func (x *SharedEventScan) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SharedEventScan.ProtoReflect.Descriptor instead.
+func (*SharedEventScan) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
+}
+
+func (x *SharedEventScan) GetScannedOffset() uint64 {
+	if x != nil {
+		return x.ScannedOffset
+	}
+	return 0
+}
+
+func (x *SharedEventScan) GetOpenTransactions() map[int64]uint64 {
+	if x != nil {
+		return x.OpenTransactions
+	}
+	return nil
+}
+
+func (x *SharedEventScan) GetPublishedOffset() uint64 {
+	if x != nil {
+		return x.PublishedOffset
+	}
+	return 0
+}
+
 // Request message for `MoveShard`.
 type MoveShardRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5755,7 +5837,7 @@ type MoveShardRequest struct {
 
 func (x *MoveShardRequest) Reset() {
 	*x = MoveShardRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5767,7 +5849,7 @@ func (x *MoveShardRequest) String() string {
 func (*MoveShardRequest) ProtoMessage() {}
 
 func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5780,7 +5862,7 @@ func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardRequest.ProtoReflect.Descriptor instead.
 func (*MoveShardRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *MoveShardRequest) GetOrigin() *Origin {
@@ -5820,7 +5902,7 @@ type MoveShardResponse struct {
 
 func (x *MoveShardResponse) Reset() {
 	*x = MoveShardResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5832,7 +5914,7 @@ func (x *MoveShardResponse) String() string {
 func (*MoveShardResponse) ProtoMessage() {}
 
 func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5845,7 +5927,7 @@ func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardResponse.ProtoReflect.Descriptor instead.
 func (*MoveShardResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 // Request message for `SetReplication`.
@@ -5859,7 +5941,7 @@ type SetReplicationRequest struct {
 
 func (x *SetReplicationRequest) Reset() {
 	*x = SetReplicationRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5871,7 +5953,7 @@ func (x *SetReplicationRequest) String() string {
 func (*SetReplicationRequest) ProtoMessage() {}
 
 func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5884,7 +5966,7 @@ func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicationRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SetReplicationRequest) GetReplicas() uint32 {
@@ -5903,7 +5985,7 @@ type SetReplicationResponse struct {
 
 func (x *SetReplicationResponse) Reset() {
 	*x = SetReplicationResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5915,7 +5997,7 @@ func (x *SetReplicationResponse) String() string {
 func (*SetReplicationResponse) ProtoMessage() {}
 
 func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5928,7 +6010,7 @@ func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationResponse.ProtoReflect.Descriptor instead.
 func (*SetReplicationResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 // Request message for `FinalizeUpgrade`.
@@ -5942,7 +6024,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5954,7 +6036,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5967,7 +6049,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *FinalizeUpgradeRequest) GetDryRun() bool {
@@ -5992,7 +6074,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6004,7 +6086,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6017,7 +6099,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousFeatureLevel() uint32 {
@@ -6070,7 +6152,7 @@ type RestoreRegionRequest struct {
 
 func (x *RestoreRegionRequest) Reset() {
 	*x = RestoreRegionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6082,7 +6164,7 @@ func (x *RestoreRegionRequest) String() string {
 func (*RestoreRegionRequest) ProtoMessage() {}
 
 func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6095,7 +6177,7 @@ func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *RestoreRegionRequest) GetRegion() string {
@@ -6165,7 +6247,7 @@ type RestoreRegionResponse struct {
 
 func (x *RestoreRegionResponse) Reset() {
 	*x = RestoreRegionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6177,7 +6259,7 @@ func (x *RestoreRegionResponse) String() string {
 func (*RestoreRegionResponse) ProtoMessage() {}
 
 func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6190,7 +6272,7 @@ func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *RestoreRegionResponse) GetIncarnation() uint32 {
@@ -6406,7 +6488,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\rconfiguration\x18\x03 \x01(\tR\rconfiguration\x12\x18\n" +
 	"\ametrics\x18\x04 \x01(\tR\ametrics\x128\n" +
 	"\tcondition\x18\x05 \x01(\v2\x1a.meridian.v1.NodeConditionR\tcondition\x12&\n" +
-	"\x03log\x18\x06 \x03(\v2\x14.meridian.v1.LogLineR\x03log\"\xf6\x04\n" +
+	"\x03log\x18\x06 \x03(\v2\x14.meridian.v1.LogLineR\x03log\"\x9a\x05\n" +
 	"\rNodeCondition\x12\x1e\n" +
 	"\vasked_at_ms\x18\x01 \x01(\x04R\taskedAtMs\x12$\n" +
 	"\x0eanswered_at_ms\x18\x02 \x01(\x04R\fansweredAtMs\x125\n" +
@@ -6422,7 +6504,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x12quarantined_frames\x18\n" +
 	" \x01(\x04R\x11quarantinedFrames\x12/\n" +
 	"\x05scrub\x18\xf0\x01 \x01(\v2\x18.meridian.v1.ScrubStatusR\x05scrub\x12$\n" +
-	"\rdamaged_files\x18\xf1\x01 \x01(\x04R\fdamagedFilesB\r\n" +
+	"\rdamaged_files\x18\xf1\x01 \x01(\x04R\fdamagedFiles\x12\"\n" +
+	"\fbucket_fault\x18\xf2\x01 \x01(\tR\vbucketFaultB\r\n" +
 	"\v_open_filesB\x12\n" +
 	"\x10_most_open_filesB\x15\n" +
 	"\x13_memory_bound_bytesB\x0f\n" +
@@ -6690,7 +6773,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\aend_seq\x18\x03 \x01(\x04R\x06endSeq\x12\x1b\n" +
 	"\tend_chain\x18\x04 \x01(\fR\bendChain\x12 \n" +
 	"\vapplied_seq\x18\xb6\x02 \x01(\x04R\n" +
-	"appliedSeq\"\xa4\x03\n" +
+	"appliedSeq\"\xe8\x03\n" +
 	"\fRepairedLane\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x10\n" +
@@ -6702,8 +6785,16 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x16withheld_origin_events\x18\xb7\x02 \x01(\x04R\x14withheldOriginEvents\x12 \n" +
 	"\vhome_region\x18\xb8\x02 \x01(\tR\n" +
 	"homeRegion\x12)\n" +
-	"\rcopied_offset\x18\xde\x02 \x01(\x04H\x00R\fcopiedOffset\x88\x01\x01B\x10\n" +
-	"\x0e_copied_offset\"{\n" +
+	"\rcopied_offset\x18\xde\x02 \x01(\x04H\x00R\fcopiedOffset\x88\x01\x01\x12B\n" +
+	"\rshared_events\x18\xdf\x02 \x01(\v2\x1c.meridian.v1.SharedEventScanR\fsharedEventsB\x10\n" +
+	"\x0e_copied_offset\"\x89\x02\n" +
+	"\x0fSharedEventScan\x12%\n" +
+	"\x0escanned_offset\x18\x01 \x01(\x04R\rscannedOffset\x12_\n" +
+	"\x11open_transactions\x18\x02 \x03(\v22.meridian.v1.SharedEventScan.OpenTransactionsEntryR\x10openTransactions\x12)\n" +
+	"\x10published_offset\x18\x03 \x01(\x04R\x0fpublishedOffset\x1aC\n" +
+	"\x15OpenTransactionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x03R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"{\n" +
 	"\x10MoveShardRequest\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
@@ -6788,7 +6879,7 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 73)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
@@ -6861,21 +6952,23 @@ var file_meridian_v1_cluster_proto_goTypes = []any{
 	(*FrameIdentity)(nil),            // 68: meridian.v1.FrameIdentity
 	(*DivergedCopy)(nil),             // 69: meridian.v1.DivergedCopy
 	(*RepairedLane)(nil),             // 70: meridian.v1.RepairedLane
-	(*MoveShardRequest)(nil),         // 71: meridian.v1.MoveShardRequest
-	(*MoveShardResponse)(nil),        // 72: meridian.v1.MoveShardResponse
-	(*SetReplicationRequest)(nil),    // 73: meridian.v1.SetReplicationRequest
-	(*SetReplicationResponse)(nil),   // 74: meridian.v1.SetReplicationResponse
-	(*FinalizeUpgradeRequest)(nil),   // 75: meridian.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),  // 76: meridian.v1.FinalizeUpgradeResponse
-	(*RestoreRegionRequest)(nil),     // 77: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 78: meridian.v1.RestoreRegionResponse
-	(*UnreachedAddress)(nil),         // 79: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 80: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 81: meridian.v1.Origin
-	(*StreamRef)(nil),                // 82: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 83: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 84: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 85: meridian.v1.PastShards
+	(*SharedEventScan)(nil),          // 71: meridian.v1.SharedEventScan
+	(*MoveShardRequest)(nil),         // 72: meridian.v1.MoveShardRequest
+	(*MoveShardResponse)(nil),        // 73: meridian.v1.MoveShardResponse
+	(*SetReplicationRequest)(nil),    // 74: meridian.v1.SetReplicationRequest
+	(*SetReplicationResponse)(nil),   // 75: meridian.v1.SetReplicationResponse
+	(*FinalizeUpgradeRequest)(nil),   // 76: meridian.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),  // 77: meridian.v1.FinalizeUpgradeResponse
+	(*RestoreRegionRequest)(nil),     // 78: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 79: meridian.v1.RestoreRegionResponse
+	nil,                              // 80: meridian.v1.SharedEventScan.OpenTransactionsEntry
+	(*UnreachedAddress)(nil),         // 81: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 82: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 83: meridian.v1.Origin
+	(*StreamRef)(nil),                // 84: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 85: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 86: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 87: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
@@ -6884,17 +6977,17 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	9,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
 	10, // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
 	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	79, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	81, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
 	13, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
 	13, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
 	15, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
 	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
 	14, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
 	17, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	80, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	82, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
 	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
 	16, // 15: meridian.v1.AtRisk.sole_copies:type_name -> meridian.v1.SoleCopies
-	81, // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	83, // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
 	20, // 17: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
 	22, // 18: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
 	26, // 19: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
@@ -6918,85 +7011,87 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	32, // 37: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
 	33, // 38: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
 	31, // 39: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
-	82, // 40: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	84, // 40: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	37, // 41: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	83, // 42: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	82, // 43: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	84, // 44: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	85, // 42: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	84, // 43: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	86, // 44: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
 	40, // 45: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	83, // 46: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	85, // 46: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
 	41, // 47: meridian.v1.KeptLane.tiered:type_name -> meridian.v1.TieredRange
-	82, // 48: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	80, // 49: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	84, // 48: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	82, // 49: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
 	46, // 50: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	83, // 51: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	82, // 52: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	83, // 53: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	83, // 54: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	82, // 55: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	85, // 51: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	84, // 52: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	85, // 53: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	85, // 54: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	84, // 55: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	49, // 56: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
 	52, // 57: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
 	48, // 58: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
 	55, // 59: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	81, // 60: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	83, // 60: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
 	4,  // 61: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
 	64, // 62: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
-	81, // 63: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
+	83, // 63: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
 	67, // 64: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
 	67, // 65: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
-	81, // 66: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
+	83, // 66: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
 	69, // 67: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
 	5,  // 68: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
 	70, // 69: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
 	68, // 70: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
-	83, // 71: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
-	81, // 72: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	85, // 73: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	6,  // 74: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	11, // 75: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	18, // 76: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	28, // 77: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	35, // 78: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	38, // 79: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	44, // 80: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	42, // 81: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	47, // 82: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	50, // 83: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	53, // 84: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	56, // 85: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	58, // 86: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	60, // 87: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	71, // 88: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	73, // 89: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	77, // 90: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	62, // 91: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
-	65, // 92: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
-	75, // 93: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
-	7,  // 94: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	12, // 95: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	19, // 96: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	29, // 97: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	36, // 98: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	39, // 99: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	45, // 100: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	43, // 101: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	48, // 102: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	51, // 103: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	54, // 104: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	57, // 105: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	59, // 106: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	61, // 107: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	72, // 108: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	74, // 109: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	78, // 110: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	63, // 111: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
-	66, // 112: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
-	76, // 113: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
-	94, // [94:114] is the sub-list for method output_type
-	74, // [74:94] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	85, // 71: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
+	71, // 72: meridian.v1.RepairedLane.shared_events:type_name -> meridian.v1.SharedEventScan
+	80, // 73: meridian.v1.SharedEventScan.open_transactions:type_name -> meridian.v1.SharedEventScan.OpenTransactionsEntry
+	83, // 74: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	87, // 75: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	6,  // 76: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	11, // 77: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	18, // 78: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	28, // 79: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	35, // 80: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	38, // 81: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	44, // 82: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	42, // 83: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	47, // 84: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	50, // 85: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	53, // 86: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	56, // 87: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	58, // 88: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	60, // 89: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	72, // 90: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	74, // 91: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	78, // 92: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	62, // 93: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
+	65, // 94: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
+	76, // 95: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	7,  // 96: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	12, // 97: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	19, // 98: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	29, // 99: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	36, // 100: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	39, // 101: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	45, // 102: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	43, // 103: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	48, // 104: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	51, // 105: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	54, // 106: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	57, // 107: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	59, // 108: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	61, // 109: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	73, // 110: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	75, // 111: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	79, // 112: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	63, // 113: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
+	66, // 114: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
+	77, // 115: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	96, // [96:116] is the sub-list for method output_type
+	76, // [76:96] is the sub-list for method input_type
+	76, // [76:76] is the sub-list for extension type_name
+	76, // [76:76] is the sub-list for extension extendee
+	0,  // [0:76] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -7038,7 +7133,7 @@ func file_meridian_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   73,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

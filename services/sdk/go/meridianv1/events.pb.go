@@ -1023,8 +1023,11 @@ type SubscribeStart struct {
 	// Lets `stream_id` be the id of the stream from which this one was restored. The client must then honour
 	// `SubscribeStarted.cursor_translated`. Ignored for group members.
 	AcceptsTranslatedCursor bool `protobuf:"varint,210,opt,name=accepts_translated_cursor,json=acceptsTranslatedCursor,proto3" json:"accepts_translated_cursor,omitempty"`
-	unknownFields           protoimpl.UnknownFields
-	sizeCache               protoimpl.SizeCache
+	// When a `latest_by_key` reader reconnects, the value from its last `SubscribeStarted`. It prevents a gap for
+	// tombstones that had expired before the reader first started.
+	InitialPurgeGeneration uint64 `protobuf:"varint,211,opt,name=initial_purge_generation,json=initialPurgeGeneration,proto3" json:"initial_purge_generation,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *SubscribeStart) Reset() {
@@ -1175,6 +1178,13 @@ func (x *SubscribeStart) GetAcceptsTranslatedCursor() bool {
 		return x.AcceptsTranslatedCursor
 	}
 	return false
+}
+
+func (x *SubscribeStart) GetInitialPurgeGeneration() uint64 {
+	if x != nil {
+		return x.InitialPurgeGeneration
+	}
+	return 0
 }
 
 type isSubscribeStart_From interface {
@@ -1491,8 +1501,10 @@ type SubscribeStarted struct {
 	LatestByKey bool `protobuf:"varint,4,opt,name=latest_by_key,json=latestByKey,proto3" json:"latest_by_key,omitempty"`
 	// True if the request's cursor belongs to the stream from which this one was restored. `cursor` replaces it.
 	CursorTranslated bool `protobuf:"varint,210,opt,name=cursor_translated,json=cursorTranslated,proto3" json:"cursor_translated,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The value for `SubscribeStart.initial_purge_generation`.
+	InitialPurgeGeneration uint64 `protobuf:"varint,211,opt,name=initial_purge_generation,json=initialPurgeGeneration,proto3" json:"initial_purge_generation,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *SubscribeStarted) Reset() {
@@ -1558,6 +1570,13 @@ func (x *SubscribeStarted) GetCursorTranslated() bool {
 		return x.CursorTranslated
 	}
 	return false
+}
+
+func (x *SubscribeStarted) GetInitialPurgeGeneration() uint64 {
+	if x != nil {
+		return x.InitialPurgeGeneration
+	}
+	return 0
 }
 
 // A stored batch of events from one lane.
@@ -2360,7 +2379,7 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\x10SubscribeRequest\x123\n" +
 	"\x05start\x18\x01 \x01(\v2\x1b.meridian.v1.SubscribeStartH\x00R\x05start\x12-\n" +
 	"\x06credit\x18\x02 \x01(\v2\x13.meridian.v1.CreditH\x00R\x06creditB\t\n" +
-	"\arequest\"\xdb\x05\n" +
+	"\arequest\"\x96\x06\n" +
 	"\x0eSubscribeStart\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x123\n" +
 	"\bearliest\x18\x02 \x01(\v2\x15.meridian.v1.EarliestH\x00R\bearliest\x12-\n" +
@@ -2377,7 +2396,8 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\rlatest_by_key\x18\f \x01(\bR\vlatestByKey\x12'\n" +
 	"\x0fonly_partitions\x18\r \x03(\rR\x0eonlyPartitions\x12<\n" +
 	"\x1aassigned_stream_partitions\x18\x0e \x01(\rR\x18assignedStreamPartitions\x12;\n" +
-	"\x19accepts_translated_cursor\x18\xd2\x01 \x01(\bR\x17acceptsTranslatedCursor\"3\n" +
+	"\x19accepts_translated_cursor\x18\xd2\x01 \x01(\bR\x17acceptsTranslatedCursor\x129\n" +
+	"\x18initial_purge_generation\x18\xd3\x01 \x01(\x04R\x16initialPurgeGeneration\"3\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rFORMAT_EVENTS\x10\x01B\x06\n" +
@@ -2396,7 +2416,7 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\askipped\x18\x05 \x01(\v2\x14.meridian.v1.SkippedH\x00R\askipped\x12-\n" +
 	"\x06events\x18\x06 \x01(\v2\x13.meridian.v1.EventsH\x00R\x06eventsB\n" +
 	"\n" +
-	"\bresponse\"\xb9\x01\n" +
+	"\bresponse\"\xf4\x01\n" +
 	"\x10SubscribeStarted\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
@@ -2404,7 +2424,8 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"partitions\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\fR\x06cursor\x12\"\n" +
 	"\rlatest_by_key\x18\x04 \x01(\bR\vlatestByKey\x12,\n" +
-	"\x11cursor_translated\x18\xd2\x01 \x01(\bR\x10cursorTranslated\"\xff\x01\n" +
+	"\x11cursor_translated\x18\xd2\x01 \x01(\bR\x10cursorTranslated\x129\n" +
+	"\x18initial_purge_generation\x18\xd3\x01 \x01(\x04R\x16initialPurgeGeneration\"\xff\x01\n" +
 	"\x05Batch\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x1f\n" +
 	"\vbase_offset\x18\x02 \x01(\x04R\n" +

@@ -328,7 +328,7 @@ type Stream struct {
 	EffectiveCleanupPolicy CleanupPolicy `protobuf:"varint,7,opt,name=effective_cleanup_policy,json=effectiveCleanupPolicy,proto3,enum=meridian.v1.CleanupPolicy" json:"effective_cleanup_policy,omitempty"`
 	// False if `SchemaService.GetStreamContract` would return an empty contract.
 	HasContract bool `protobuf:"varint,8,opt,name=has_contract,json=hasContract,proto3" json:"has_contract,omitempty"`
-	// Set if the cleanup policy includes compaction, or if the stream was ever compacted. Unset if the node is older than
+	// Set if the stream has the policy `compact`, has opted in, or was ever compacted. Unset if the node is older than
 	// release 0.4.0.
 	Compaction *LogCompactionStatus `protobuf:"bytes,9,opt,name=compaction,proto3" json:"compaction,omitempty"`
 	// Set if the stream has a local retention, has events in a bucket, or was filled.
@@ -1427,7 +1427,7 @@ func (x *TieringStatus) GetWarnings() []string {
 	return nil
 }
 
-// What one region's bucket holds of a stream.
+// A stream's tiered storage usage in one region.
 type RegionTier struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Region string                 `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`

@@ -608,7 +608,8 @@ class SubscribeStart(Message):
     only_partitions: RepeatedScalarFieldContainer[int]
     assigned_stream_partitions: int
     accepts_translated_cursor: bool
-    def __init__(self, *, stream: StreamRef | None = ..., earliest: Earliest | None = ..., latest: Latest | None = ..., time_ms: int | None = ..., cursor: bytes | None = ..., credit_bytes: int | None = ..., not_before_ms: int | None = ..., stream_id: int | None = ..., deleted: bool | None = ..., format: int | None = ..., max_message_bytes: int | None = ..., latest_by_key: bool | None = ..., only_partitions: Iterable[int] | None = ..., assigned_stream_partitions: int | None = ..., accepts_translated_cursor: bool | None = ...) -> None: ...
+    initial_purge_generation: int
+    def __init__(self, *, stream: StreamRef | None = ..., earliest: Earliest | None = ..., latest: Latest | None = ..., time_ms: int | None = ..., cursor: bytes | None = ..., credit_bytes: int | None = ..., not_before_ms: int | None = ..., stream_id: int | None = ..., deleted: bool | None = ..., format: int | None = ..., max_message_bytes: int | None = ..., latest_by_key: bool | None = ..., only_partitions: Iterable[int] | None = ..., assigned_stream_partitions: int | None = ..., accepts_translated_cursor: bool | None = ..., initial_purge_generation: int | None = ...) -> None: ...
 
 class Earliest(Message):
     def __init__(self) -> None: ...
@@ -635,7 +636,8 @@ class SubscribeStarted(Message):
     cursor: bytes
     latest_by_key: bool
     cursor_translated: bool
-    def __init__(self, *, stream_id: int | None = ..., partitions: int | None = ..., cursor: bytes | None = ..., latest_by_key: bool | None = ..., cursor_translated: bool | None = ...) -> None: ...
+    initial_purge_generation: int
+    def __init__(self, *, stream_id: int | None = ..., partitions: int | None = ..., cursor: bytes | None = ..., latest_by_key: bool | None = ..., cursor_translated: bool | None = ..., initial_purge_generation: int | None = ...) -> None: ...
 
 class Batch(Message):
     lane: Lane

@@ -13,7 +13,7 @@ from .support import MIB, STEP_TIMEOUT, wait_until
 
 
 def publish(node, value):
-    command = meridian_command("publish", NAME, "--raw", f"--endpoint={node.endpoint}")
+    command = meridian_command("publish", NAME, "--text", f"--endpoint={node.endpoint}")
     subprocess.run(command, input=value.encode(), capture_output=True, check=True, timeout=STEP_TIMEOUT)
 
 

@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::{Rc, Weak};
 
+use meridian_sdk::types::StreamId;
 use tokio::sync::Notify;
 
 use crate::plan::tiering::{BucketFault, Operation};
@@ -14,6 +15,11 @@ use crate::plan::tiering::{BucketFault, Operation};
 pub const BUCKET_PORT: u16 = 9000;
 /// The directory of all objects except the marker that claims a bucket.
 pub const STREAMS_DIRECTORY: &str = "streams/";
+
+/// Returns the stream's directory in each bucket.
+pub fn stream_directory(stream: StreamId) -> String {
+    format!("{STREAMS_DIRECTORY}{:016x}/", stream.0)
+}
 
 #[derive(Default)]
 pub struct Buckets {

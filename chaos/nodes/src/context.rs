@@ -128,6 +128,19 @@ impl Context {
         Ok(name)
     }
 
+    pub fn has_bucket(&self, region: &str) -> bool {
+        self.cluster.plan.tiering.as_ref().is_some_and(|options| options.has_bucket(region))
+    }
+
+    pub fn random_region_with_bucket(&self) -> &'static str {
+        loop {
+            let region = self.random_region();
+            if self.has_bucket(region) {
+                return region;
+            }
+        }
+    }
+
     /// Lets the plan's steps add partitions to a stream.
     pub fn allow_growth(&self, stream: &str) {
         let partitions = self.initial_partitions.borrow()[stream];

@@ -146,7 +146,7 @@ impl Node {
             let _ = writeln!(config, "[[cluster.nodes]]\nid = {id}\nregion = '{region}'\n{addresses}");
         }
         fs::create_dir(host.to_string())?;
-        if let Some(options) = plan.tiering.as_ref().filter(|_| *region != WITNESS_REGION) {
+        if let Some(options) = plan.tiering.as_ref().filter(|options| options.has_bucket(region)) {
             let cache = if options.has_cache { "" } else { "cache_bytes = '0B'" };
             let _ = writeln!(
                 config,

@@ -7,10 +7,12 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
 use super::storage::Damage;
-use super::{FAULT_PERIOD_MS, Plan, Workload, pick};
+use super::{FAULT_PERIOD_MS, Plan, WITNESS_REGION, Workload, pick};
 
 /// Lower seeds have no buckets, because tests depend on their plans.
 pub const FIRST_TIERED_SEED: u64 = 90_100;
+/// Lower seeds have a bucket in every region, and aim no crashes at log compaction.
+const FIRST_MIXED_SEED: u64 = 91_000;
 /// The plan's steps are delayed by this time, because most of them pause uploads.
 pub const WARM_UP_MS: u64 = 6_000;
 /// Gives the options their own generator, so that they do not change the rest of a seed's plan.
@@ -25,6 +27,10 @@ pub struct TieringOptions {
     pub has_cache: bool,
     /// Whether the tenants' keys are rotated during the faults.
     pub rotates_keys: bool,
+    pub region_without_bucket: Option<String>,
+    /// Whether the Compaction workload ends with a crash at each step of a bucket's compaction.
+    #[serde(default)]
+    pub crashes_compaction: bool,
     pub faults: Vec<BucketStep>,
     /// Runs after the workloads.
     pub scenario: Option<Scenario>,
@@ -76,14 +82,20 @@ pub enum Operation {
 }
 
 impl BucketFault {
+    const CRASHES: [Self; 2] = [Self::CrashBefore, Self::CrashAfter];
+
     pub fn is_crash(self) -> bool {
-        matches!(self, Self::CrashBefore | Self::CrashAfter)
+        Self::CRASHES.contains(&self)
     }
 }
 
 impl Scenario {
     const ALL: [Self; 5] =
         [Self::HungBucket, Self::CrashSweep, Self::KeyRotation, Self::DamagedObject, Self::MovedStream];
+
+    fn needs_all_buckets(self) -> bool {
+        matches!(self, Self::DamagedObject | Self::MovedStream)
+    }
 
     /// A stream with one region needs a tenant and a durability that allow it.
     fn fits(self, plan: &Plan) -> bool {
@@ -106,13 +118,32 @@ impl TieringOptions {
         if matches!(plan.storage.damage, Damage::RollbackWithinRun | Damage::RollbackAcrossRestart) {
             faults.retain(|step| !step.fault.is_crash());
         }
-        Some(Self {
+        let mut options = Self {
             evicts_by_size: random.random_bool(0.5),
             has_cache: random.random_bool(0.6) && scenario != Some(Scenario::DamagedObject),
             rotates_keys: random.random_bool(0.3),
+            region_without_bucket: None,
+            crashes_compaction: false,
             faults,
             scenario,
-        })
+        };
+        if plan.seed >= FIRST_MIXED_SEED {
+            if plan.regions > 1
+                && !scenario.is_some_and(Scenario::needs_all_buckets)
+                && random.random_bool(0.3)
+            {
+                let region = pick(random, plan.region_names());
+                options.faults.retain(|step| step.region != region);
+                options.region_without_bucket = Some(region.into());
+            }
+            options.crashes_compaction =
+                plan.runs(Workload::Compaction) && scenario.is_none() && random.random_bool(0.5);
+        }
+        Some(options)
+    }
+
+    pub fn has_bucket(&self, region: &str) -> bool {
+        region != WITNESS_REGION && self.region_without_bucket.as_deref() != Some(region)
     }
 
     pub(super) fn validate(&self, plan: &Plan) -> Result<(), &'static str> {
@@ -122,6 +153,10 @@ impl TieringOptions {
             Err(
                 "MovedStream needs several regions and min_regions 1, and excludes survives and the Regions workload",
             )
+        } else if self.region_without_bucket.is_some()
+            && (plan.regions == 1 || self.scenario.is_some_and(Scenario::needs_all_buckets))
+        {
+            Err("region_without_bucket needs several regions, and excludes DamagedObject and MovedStream")
         } else if self.has_cache && self.scenario == Some(Scenario::DamagedObject) {
             Err("DamagedObject excludes has_cache")
         } else {
@@ -139,19 +174,8 @@ impl BucketStep {
     fn pick(plan: &Plan, random: &mut Xoshiro256PlusPlus) -> Self {
         use BucketFault::*;
         use Operation::*;
-        let fault = pick(
-            random,
-            &[
-                Hang,
-                Hang,
-                Throttle,
-                ExpireCredentials,
-                DropResponse,
-                CorruptResponse,
-                CrashBefore,
-                CrashAfter,
-            ],
-        );
+        let outages = [Hang, Hang, Throttle, ExpireCredentials, DropResponse, CorruptResponse];
+        let fault = pick(random, &[&outages[..], &BucketFault::CRASHES].concat());
         let operation =
             pick(random, &[None, None, Some(Put), Some(Put), Some(Get), Some(List), Some(Delete)]);
         Self {
@@ -168,8 +192,13 @@ impl BucketStep {
 impl fmt::Display for TieringOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "tiered by {}", if self.evicts_by_size { "size" } else { "age" })?;
-        let options = [(!self.has_cache, "no cache"), (self.rotates_keys, "rotating keys")];
+        let options = [
+            (!self.has_cache, "no cache"),
+            (self.rotates_keys, "rotating keys"),
+            (self.crashes_compaction, "crashing compaction"),
+        ];
         options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
+        self.region_without_bucket.iter().try_for_each(|region| write!(f, ", no bucket in {region}"))?;
         self.scenario.map_or(Ok(()), |scenario| write!(f, ", {scenario:?}"))
     }
 }
@@ -191,10 +220,16 @@ mod tests {
         assert!(
             (FIRST_TIERED_SEED - 100..FIRST_TIERED_SEED).all(|seed| Plan::from_seed(seed).tiering.is_none())
         );
-        let plans: Vec<_> = (FIRST_TIERED_SEED..).take(900).map(Plan::from_seed).collect();
+        let plans: Vec<_> = (FIRST_TIERED_SEED..).take(1200).map(Plan::from_seed).collect();
         plans.iter().for_each(|plan| plan.validate().unwrap());
         let crashes = ["Put", "Get", "List", "Delete"]
-            .map(|operation| [format!("CrashBefore {operation}"), format!("CrashAfter {operation}")]);
+            .map(|operation| BucketFault::CRASHES.map(|fault| format!("{fault:?} {operation}")));
+        for text in ["no bucket in", "crashing compaction"] {
+            assert!(
+                plans.iter().find(|plan| plan.mentions(text)).unwrap().seed >= FIRST_MIXED_SEED,
+                "{text}"
+            );
+        }
         for text in Scenario::ALL.map(|scenario| format!("{scenario:?}")).iter().chain(crashes.as_flattened())
         {
             assert!(plans.iter().any(|plan| plan.mentions(text)), "{text}");

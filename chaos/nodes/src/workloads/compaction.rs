@@ -1,6 +1,7 @@
 //! A compacted stream with short lags, so that many passes and purges meet the faults. Afterwards, every region must
 //! converge on the latest values, keep them across an index rebuild, and erase all others.
 
+mod crashes;
 mod history;
 mod readers;
 mod writers;
@@ -154,12 +155,16 @@ impl Table<'_> {
         while cluster.finished_workloads.get() + 1 < cluster.plan.workloads.len() {
             sleep(POLL_INTERVAL).await;
         }
-        let Some(survivors) = self.eventually(async || self.read_survivors().await).await? else {
+        let Some(mut survivors) = self.eventually(async || self.read_survivors().await).await? else {
             context.count("compaction: paused by a node that stays down");
             return Ok(());
         };
         self.trace("regions converged", format_args!("{survivors:?}"));
         if !cluster.plan.has(Action::Corrupt) {
+            if cluster.plan.tiering.as_ref().is_some_and(|options| options.crashes_compaction) {
+                Box::pin(self.crash_at_each_step()).await?;
+                survivors = self.eventually(async || self.read_survivors().await).await?.unwrap_or_default();
+            }
             rebuild_indexes_in(context, context.random_region()).await?;
             let rebuilt = self.eventually(async || self.read_survivors().await).await?.unwrap_or_default();
             require_same(&survivors, &rebuilt, "before and after an index rebuild")?;

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::disks::{fetch_metrics, in_time};
 use super::writer::Writer;
-use crate::buckets::STREAMS_DIRECTORY;
+use crate::buckets::stream_directory;
 use crate::context::Context;
 use crate::node::Node;
 use crate::plan::StreamKind;
@@ -63,7 +63,7 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     let context = &context.with_kind(if is_moved { StreamKind::Regional } else { context.requested_kind() });
     let writer = Writer::create_in(context, "tiering", is_moved.then(|| context.regions()[0])).await?;
     let end = writer.end_of(&writer.stream).await;
-    let directory = format!("{STREAMS_DIRECTORY}{:016x}/", end.stream.0);
+    let directory = stream_directory(end.stream);
     let mut stream = TieredStream { context, writer, directory, end };
     in_time(context, Progress, "the eviction", Box::pin(stream.publish_and_evict())).await?;
     in_time(context, Progress, "the scenario", Box::pin(stream.run_scenario(scenario))).await?;
@@ -111,7 +111,8 @@ impl TieredStream<'_> {
     }
 
     fn find_cold_event_on_disk(&self) -> Option<String> {
-        let path = self.context.cluster.nodes.iter().find_map(|node| node.find_on_disk(COLD_KEY))?;
+        let mut nodes = self.context.cluster.nodes.iter().filter(|node| self.context.has_bucket(node.region));
+        let path = nodes.find_map(|node| node.find_on_disk(COLD_KEY))?;
         Some(format!("{} still has an event beyond the local retention", path.display()))
     }
 

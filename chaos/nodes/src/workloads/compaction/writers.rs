@@ -36,24 +36,28 @@ impl Table<'_> {
     pub(super) async fn publish_during_faults(&self, region: &'static str, publisher: &Publisher) {
         while !self.context.is_healed() {
             let key_prefix = if rand::random_bool(0.25) { "shared" } else { region };
-            let (numbers, events) = self.next_batch(region, key_prefix, Outcome::Unknown);
-            let deliveries = numbers.into_iter().zip(events).filter_map(|(number, event)| {
-                let delivery = publisher.try_send(event).ok()?;
-                Some(async move { (number, delivery.await) })
-            });
-            for (number, result) in join_all(deliveries).await {
-                match result {
-                    Ok(ack) => {
-                        let position = Position { lane: ack.lane, offset: ack.offset };
-                        self.trace("publish acknowledged", format_args!("event {number} at {position}"));
-                        self.history().writes[number].outcome = Outcome::Acknowledged;
-                        self.report(region, self.history().record_position(number, position));
-                        self.context.on_confirmation();
-                    }
-                    Err(error) => self.trace("publish failed", format_args!("event {number}: {error}")),
-                }
-            }
+            self.publish_batch(region, key_prefix, publisher).await;
             self.think(1500).await;
+        }
+    }
+
+    pub(super) async fn publish_batch(&self, region: &'static str, key_prefix: &str, publisher: &Publisher) {
+        let (numbers, events) = self.next_batch(region, key_prefix, Outcome::Unknown);
+        let deliveries = numbers.into_iter().zip(events).filter_map(|(number, event)| {
+            let delivery = publisher.try_send(event).ok()?;
+            Some(async move { (number, delivery.await) })
+        });
+        for (number, result) in join_all(deliveries).await {
+            match result {
+                Ok(ack) => {
+                    let position = Position { lane: ack.lane, offset: ack.offset };
+                    self.trace("publish acknowledged", format_args!("event {number} at {position}"));
+                    self.history().writes[number].outcome = Outcome::Acknowledged;
+                    self.report(region, self.history().record_position(number, position));
+                    self.context.on_confirmation();
+                }
+                Err(error) => self.trace("publish failed", format_args!("event {number}: {error}")),
+            }
         }
     }
 

@@ -56,7 +56,7 @@ impl TieredStream<'_> {
 
     /// Each attempt to upload gets one request further than the last.
     async fn crash_at_each_request(&mut self) -> Result<(), Violation> {
-        let directory = self.directory_in(self.context.random_region());
+        let directory = self.directory_in(self.context.random_region_with_bucket());
         let fault = if rand::random_bool(0.5) { BucketFault::CrashBefore } else { BucketFault::CrashAfter };
         for skipped_requests in 0..CRASH_POINTS {
             let active = self.context.cluster.buckets.inject(fault, &directory, None, skipped_requests);

@@ -2,7 +2,7 @@
 //!
 //! Their frames cannot be rebuilt. The log gets a marker for lost events instead, whose hole the bucket fills.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use futures::future::BoxFuture;
 use meridian_batch::{BatchView, TransactionMarker, epoch_for_home_revision, with_offset_and_epoch};
@@ -35,26 +35,31 @@ pub(crate) fn last_tiered_hlc(catalog: &Catalog, shard: ShardId) -> Option<Hlc> 
     tiers_of_shard(catalog, shard).map(|(_, tier)| tier.last_hlc).max()
 }
 
+/// Returns the end of the tiered events that continue a lane. A lane that is shorter but newer than a tier has replaced
+/// that tier's history.
+pub(crate) fn recoverable_end(catalog: &Catalog, lane: Lane, end: Offset, last_hlc: Hlc) -> Option<Offset> {
+    let tiers = catalog.tiers().of_stream(lane.stream).filter_map(|row| row.lanes.get(&lane));
+    tiers.filter(|tier| end < tier.end && last_hlc <= tier.last_hlc).map(|tier| tier.end).max()
+}
+
 /// Returns the lanes that a bucket has beyond this node's applied frames, each with its applied end and its tiered end.
 pub(crate) async fn lanes_behind_buckets(
     region: &Region,
     catalog: &Catalog,
     shard: ShardId,
 ) -> Result<Vec<(Lane, Offset, Offset)>, RefillError> {
-    let mut tiered_ends: BTreeMap<Lane, Offset> = BTreeMap::new();
-    for (lane, tier) in tiers_of_shard(catalog, shard) {
-        let end = tiered_ends.entry(*lane).or_default();
-        *end = tier.end.max(*end);
-    }
-    if tiered_ends.is_empty() {
+    let tiered: BTreeSet<Lane> = tiers_of_shard(catalog, shard).map(|(lane, _)| *lane).collect();
+    if tiered.is_empty() {
         return Ok(Vec::new());
     }
     let reader = region.0.shard_host.get().ok_or(RefillError::Interrupted)?.reader();
+    let catalog = catalog.clone();
     let lookup = tokio::task::spawn_blocking(move || {
         let mut lanes = Vec::new();
-        for (lane, tiered_end) in tiered_ends {
-            let end = reader.lane_state(lane).ok()?.map_or(Offset::ZERO, |state| state.end_offset);
-            lanes.extend((end < tiered_end).then_some((lane, end, tiered_end)));
+        for lane in tiered {
+            let state = reader.lane_state(lane).ok()?;
+            let (end, hlc) = state.map(|state| (state.end_offset, state.last_hlc)).unwrap_or_default();
+            lanes.extend(recoverable_end(&catalog, lane, end, hlc).map(|tiered_end| (lane, end, tiered_end)));
         }
         Some(lanes)
     });
@@ -182,4 +187,19 @@ fn loss_marker_ending_era(
         marker == Some(TransactionMarker::LOST_EVENTS)
     });
     Ok(frame.map(|frame| frame.header))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests_support::{TIERED_LANE, build_tiered_catalog, upload};
+
+    #[test]
+    fn replaced_history_is_not_recovered() {
+        let mut catalog = build_tiered_catalog();
+        upload(&mut catalog, 1, 0..8);
+        upload(&mut catalog, 2, 0..10);
+        let recovered = |end, hlc| recoverable_end(&catalog, TIERED_LANE, Offset(end), Hlc(hlc));
+        assert_eq!([recovered(5, 0), recovered(10, 0), recovered(5, 1)], [Some(Offset(10)), None, None]);
+    }
 }

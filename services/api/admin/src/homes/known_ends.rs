@@ -45,10 +45,10 @@ async fn find_known_ends(admin: Admin, shard: ShardId) -> Result<BTreeMap<Lane, 
         ends.entry(lane).and_modify(|known| *known = end.max(*known));
     }
     let tiers = catalog.event_storing_regions().flat_map(|region| catalog.tiers().in_region(region.id));
-    for (lane, tiered) in tiers.filter(|tier| !catalog.is_restoring(tier.stream)).flat_map(|tier| &tier.lanes)
-    {
+    for lane in tiers.filter(|tier| !catalog.is_restoring(tier.stream)).flat_map(|tier| tier.lanes.keys()) {
         if lane.partition != ORDER_PARTITION && catalog.shard_of(*lane) == Some(shard) {
-            ends.entry(*lane).or_insert(tiered.end);
+            // The restorer decides whether the tier continues the lane.
+            ends.entry(*lane).or_default();
         }
     }
     Ok(ends)

@@ -8,6 +8,8 @@ use meridian_metadata::catalog::Catalog;
 use meridian_shard::{LaneMarker, LogReader, ReadError};
 use meridian_types::{Lane, Offset, ShardId};
 
+use crate::tier_recovery::recoverable_end;
+
 /// Returns the offsets that a shard's lanes are known to have reached, according to state outside the shard. Fails
 /// with another shard that must become readable first.
 pub type KnownEndsLookup =
@@ -23,10 +25,10 @@ pub(super) fn add_lost_events_markers(
     markers: &mut Vec<LaneMarker>,
 ) -> Result<(), ReadError> {
     for (lane, mut known_end) in known_ends {
-        let end = reader.lane_state(lane)?.map_or(Offset::ZERO, |state| state.end_offset);
+        let (end, hlc) =
+            reader.lane_state(lane)?.map(|state| (state.end_offset, state.last_hlc)).unwrap_or_default();
         // The marker must follow the events that have survived in a bucket, or it would replace the last one.
-        let tiers = catalog.tiers().of_stream(lane.stream).filter_map(|tier| tier.lanes.get(&lane));
-        if let Some(tier_end) = tiers.map(|tier| tier.end).max().filter(|tier_end| end < *tier_end) {
+        if let Some(tier_end) = recoverable_end(catalog, lane, end, hlc) {
             known_end = known_end.max(tier_end.plus(1));
         }
         if let Some(stream) = catalog.stream(lane.stream).filter(|_| end < known_end) {

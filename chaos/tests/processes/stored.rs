@@ -627,6 +627,20 @@ fn data_with_order_holes_and_trim_anchors_opens() {
     });
 }
 
+/// Opens the archive of `tests/stored/pack-tiers.sh`.
+#[test]
+fn compacted_and_tiered_data_opens() {
+    let cluster = open_cluster_from_release("level-14-tiers");
+    check_recorded_commands(&cluster);
+    for stream in ["table", "tiered-table"] {
+        cluster.publish("us", stream, &[r#"{"key":"b","value":null}"#.to_owned()], &["--with-metadata"]);
+        wait_until("compaction removes an archived value and its new tombstone", WAIT_TIMEOUT, || {
+            let events = consume(&cluster, "eu", stream, "start");
+            if events.len() == 2 { Ok(()) } else { Err(format!("{events:?}")) }
+        });
+    }
+}
+
 /// Redrives the only dead letter of `tests/stored/pack-restores.sh`.
 fn check_redrive(cluster: &TestCluster) {
     let redrive = ["queue", "redrive", "jobs", "workers", "--region", "us", "--json"];

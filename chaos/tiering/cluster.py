@@ -63,10 +63,13 @@ class Node:
         return run_meridian(*command.split(), f"--endpoint={self.endpoint}")
 
     def metric(self, name: str, label: str = "") -> float:
-        """Sums the series whose labels contain `label`."""
+        return self.metrics(name, label=label)[0]
+
+    def metrics(self, *names: str, label: str = "") -> list[float]:
+        """Sums each metric's series whose labels contain `label`, all from one scrape."""
         page = request(self.ports["admin"], "/metrics").decode()
-        series = re.findall(rf"^meridian_{name}(\{{.*\}})? (\S+)$", page, re.MULTILINE)
-        return sum(float(value) for labels, value in series if label in labels)
+        matches = (re.findall(rf"\nmeridian_{name}(\{{.*\}})? (\S+)$", page, re.MULTILINE) for name in names)
+        return [sum(float(value) for labels, value in series if label in labels) for series in matches]
 
     def wait_for_log(self, text: str) -> None:
         wait_until(f"node {self.id} logs {text!r}", lambda: text in self.log.read_text())

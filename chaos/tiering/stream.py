@@ -73,8 +73,8 @@ class Stream:
 
     def wait_until_evicted(self, *nodes: Node, backlog: int = 0) -> None:
         def is_evicted(node: Node) -> bool:
-            live_bytes = node.metric("volume_size_bytes") - node.metric("volume_dead_bytes")
-            return node.metric("tier_stored_bytes") >= self.published_bytes - backlog and live_bytes < backlog + 2 * MIB
+            size, dead, tiered = node.metrics("volume_size_bytes", "volume_dead_bytes", "tier_stored_bytes")
+            return tiered >= self.published_bytes - backlog and size - dead < backlog + 2 * MIB
 
         wait_until("the events are only in the bucket", lambda: all(map(is_evicted, nodes)))
 

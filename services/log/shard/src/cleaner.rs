@@ -504,10 +504,12 @@ impl VolumeCleaner {
     /// compacted now.
     fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
-        // Scanning the file is CPU-intensive, so run it at low priority.
+        // Scanning the file is CPU-intensive, so run it at low priority unless publishes need the space.
         let scan_result = thread::scope(|scope| {
             let scan_thread = scope.spawn(|| {
-                lower_thread_priority();
+                if !self.is_urgent() {
+                    lower_thread_priority();
+                }
                 self.plan_compaction(file)
             });
             scan_thread.join()

@@ -159,6 +159,7 @@ fn handle_rollback(node: &Node, placement: &PlacementHandle, disk: &dyn Disk) ->
     if has_region_peers(node, placement) {
         return Err(ServeError::DiskRolledBack);
     }
+    node.region.note_lost_writes();
     begin_raft_recovery(node, placement, disk, count)?;
     node.disk_progress.resume_after_rollback(count);
     Ok(())

@@ -22,6 +22,9 @@ const MAX_PADDING_FRAMES_PER_STEP: u64 = 4096;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a sole replica waits for the other regions. A region that is cut off must still restart by itself.
 const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Long enough for the catalog to replace a leader that was rolled back.
+const CATALOG_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
+const CATALOG_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum RefillFailure {
@@ -314,8 +317,11 @@ pub(crate) async fn refill_sole_replica(
                 tracing::error!(%shard, %error, "failed to copy the lost frames back; will retry");
             })?;
         }
+        if progress.is_unsure {
+            region.note_lost_writes();
+        }
         // A shard restore needs all nodes.
-        if progress.is_unsure && survey.unreachable_nodes.is_empty() && !catalog.tiers().is_empty() {
+        if survey.unreachable_nodes.is_empty() && !catalog.tiers().is_empty() {
             Box::pin(restore_if_behind_buckets(&refill)).await?;
         }
         Ok(epoch)
@@ -326,8 +332,12 @@ pub(crate) async fn refill_sole_replica(
 /// Starts a shard restore, and fails, if a sole replica would otherwise reuse the offsets of tiered events.
 async fn restore_if_behind_buckets(refill: &Refill<'_>) -> Result<(), RefillFailure> {
     let (region, shard, catalog) = (refill.region, refill.replica.id, &refill.cluster.catalog);
-    if catalog.read_barrier(RESTART_SURVEY_TIMEOUT).await.is_err() {
-        return Ok(());
+    let Some(noted_at) = region.0.lost_writes_noted_at.get() else { return Ok(()) };
+    while catalog.read_barrier(CATALOG_RETRY_INTERVAL).await.is_err() {
+        if noted_at.elapsed() >= CATALOG_RECOVERY_TIMEOUT {
+            return Ok(());
+        }
+        tokio::time::sleep(CATALOG_RETRY_INTERVAL).await;
     }
     let catalog = catalog.state();
     if lanes_behind_buckets(region, &catalog, shard).await?.is_empty() {

@@ -97,6 +97,8 @@ pub(crate) struct RegionInner {
     pub restart_refills: Mutex<BTreeMap<(ShardId, LeaderEpoch), RefillCompletion>>,
     /// Cancelled once placement has confirmed that this node's disk was not rolled back.
     pub rollback_check_passed: CancellationToken,
+    /// When this process learned that its disk may have lost writes.
+    pub lost_writes_noted_at: OnceLock<tokio::time::Instant>,
 }
 
 /// Counts the open inbound streams of each peer.
@@ -177,6 +179,7 @@ impl Region {
             requested_rewinds: watch::Sender::new(BTreeMap::new()),
             restart_refills: Mutex::default(),
             rollback_check_passed: CancellationToken::new(),
+            lost_writes_noted_at: OnceLock::new(),
         }));
         let weak_inner = Arc::downgrade(&region.0);
         let on_event = Arc::new(move |node, event| {
@@ -203,6 +206,11 @@ impl Region {
     /// Waits until this node's placement has caught up after the start, and shows that the disk was not rolled back.
     pub async fn wait_for_rollback_check(&self) {
         self.0.rollback_check_passed.cancelled().await;
+    }
+
+    /// Makes the sole replicas that do not lead yet look for lost events in the buckets.
+    pub fn note_lost_writes(&self) {
+        let _ = self.0.lost_writes_noted_at.set(tokio::time::Instant::now());
     }
 
     /// Enables refills and shard restores. Call it before the agent runs.

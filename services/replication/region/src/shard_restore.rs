@@ -314,9 +314,11 @@ async fn refill_and_lead(
     {
         return Err(ShardRestoreError::MirrorBusy(*node));
     }
+    let may_be_rolled_back =
+        replica.progress().has_just_restarted && region.0.lost_writes_noted_at.get().is_some();
     // A mirror repair restores intact replicas. It publishes the missing events again, so readers need no gap.
     let is_intact = row.previous_members.as_ref() == Some(&row.members)
-        && !replica.progress().is_unsure
+        && !may_be_rolled_back
         && row.members.iter().all(|node| copies.get(node).is_some_and(|copy| !copy.is_in_doubt));
     let used_seq = copies.values().map(|copy| copy.committed_seq).max().unwrap_or_default();
     let refill = Refill { region, cluster, replica: &replica, epoch };

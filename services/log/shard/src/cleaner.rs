@@ -14,7 +14,7 @@ use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
-use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion};
+use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion, is_nearly_full};
 use crate::lane_starts::{OldestEventTimeCache, record_expiries, record_lane_starts, trim_lane_before};
 use crate::retention::{LaneRetention, first_offset_after_time, start_offset_for_size_limit};
 use crate::retention_clock::{RetentionClock, add_duration};
@@ -40,9 +40,9 @@ const COMPACTION_RETRY_BACKOFF_BOUNDS: (Duration, Duration) =
 /// Minimum number of files that a compaction must free before it may use the reserved disk space. On a full disk, a
 /// compaction takes two files from the reserve before it frees any, so a lower minimum could shrink the reserve.
 const MIN_FREED_FILES_TO_USE_DISK_RESERVE: usize = 3;
-/// A grace period ends at the first check that finds the disk nearly full. Publishes would otherwise be limited to the
-/// free space per grace period. A reader that is too late gets a transient error.
-pub(crate) const SPACE_CHECKS_PER_GRACE_PERIOD: u32 = 10;
+/// On a nearly full disk, the grace period is divided by this value. Publishes would otherwise be limited to the free
+/// space per grace period. A reader that is too late gets a transient error.
+const URGENT_GRACE_PERIOD_DIVISOR: u32 = 10;
 /// Default for the maximum time that deleted data stays on disk.
 const DEFAULT_MAX_DEAD_DATA_AGE: Duration = Duration::from_secs(24 * 3600);
 
@@ -95,6 +95,8 @@ pub(crate) struct VolumeCleaner {
     /// The volume files that are compacted but not yet released. Maps each file's number to the number of its last
     /// write round (one write and fsync).
     pub last_write_round_by_compacted_file: BTreeMap<u64, u64>,
+    /// The released files that await removal.
+    release_time_by_file: BTreeMap<u64, Instant>,
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
     /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
@@ -145,6 +147,7 @@ impl VolumeCleaner {
             disk_pressure,
             last_write_round_by_compacted_file,
             files_to_compact,
+            release_time_by_file: BTreeMap::new(),
             passes_awaiting_compaction_by_file: HashMap::new(),
             compaction_retries_by_file,
             retention_clock,
@@ -182,6 +185,11 @@ impl VolumeCleaner {
         );
         let live_bytes = self.trim_expired(now, &mut report)?;
         let shortfall_bytes = self.disk_pressure.space_shortfall_bytes(live_bytes);
+        // Removing the released files may free enough, so delete nothing early until they are gone.
+        if shortfall_bytes > 0 && !self.release_time_by_file.is_empty() {
+            self.is_space_low = true;
+            return Ok((report, Vec::new()));
+        }
         let evicted =
             self.disk_pressure.evict_oldest_events(shortfall_bytes, &mut self.oldest_event_cache, now)?;
         report.evicted_events += evicted.removed_events;
@@ -230,9 +238,7 @@ impl VolumeCleaner {
         self.measuring_time = start.elapsed();
         let selected: HashSet<u64> = files.iter().copied().collect();
         let is_eligible = |file: u64| {
-            !(selected.contains(&file)
-                || self.last_write_round_by_compacted_file.contains_key(&file)
-                || self.is_awaiting_retry(file))
+            !(selected.contains(&file) || self.is_compacted(file) || self.is_awaiting_retry(file))
         };
         let [underfilled, padded] =
             self.sparse_files.select(self.writer.file_bytes(), self.config.max_dead_data_age, is_eligible);
@@ -242,6 +248,11 @@ impl VolumeCleaner {
             files.extend(underfilled);
         }
         files.extend(padded);
+    }
+
+    fn is_compacted(&self, file: u64) -> bool {
+        self.last_write_round_by_compacted_file.contains_key(&file)
+            || self.release_time_by_file.contains_key(&file)
     }
 
     fn is_awaiting_retry(&self, file: u64) -> bool {
@@ -255,8 +266,8 @@ impl VolumeCleaner {
 
     /// Returns how long a pass may compact files. The remaining files are compacted in a later pass.
     ///
-    /// A pass that releases files ends by waiting for the grace period. If space is low, it may compact for as long as
-    /// that. A short scan interval would otherwise free only a file or two per grace period, and publishes would wait.
+    /// If space is low, the next compaction waits until this one's files are removed. A short scan interval would then
+    /// free only a file or two per wait, so the pass may compact for a whole grace period.
     pub fn compaction_time_limit(&self) -> Duration {
         let CleanerConfig { lane_scan_interval, file_removal_grace_period, .. } = self.config;
         if self.is_urgent() { lane_scan_interval.max(file_removal_grace_period) } else { lane_scan_interval }
@@ -436,7 +447,7 @@ impl VolumeCleaner {
         }
         let mut candidates: Vec<(u64, DeadBytes)> = dead_bytes_by_file.into_iter().collect();
         candidates.retain(|(file, dead)| {
-            !self.last_write_round_by_compacted_file.contains_key(file)
+            !self.is_compacted(*file)
                 && (dead.dead_since == DeadBytes::URGENT_COMPACTION_TIMESTAMP
                     || !self.is_awaiting_retry(*file))
         });
@@ -589,9 +600,29 @@ impl VolumeCleaner {
         released_files
     }
 
-    /// Deletes released volume files, after their readers have had time to finish.
-    pub fn remove_files(&self, files: &[u64]) -> Result<(), IndexError> {
-        for &file in files {
+    /// Starts the grace period of released files.
+    pub fn schedule_removal(&mut self, files: Vec<u64>) {
+        let now = Instant::now();
+        self.release_time_by_file.extend(files.into_iter().map(|file| (file, now)));
+    }
+
+    /// Returns the longest delay before the next call of [`Self::remove_due_files`].
+    pub fn removal_check_delay(&self) -> Duration {
+        let grace_period = self.config.file_removal_grace_period;
+        self.release_time_by_file.values().min().map_or(Duration::MAX, |released_at| {
+            grace_period.saturating_sub(released_at.elapsed()).min(grace_period / URGENT_GRACE_PERIOD_DIVISOR)
+        })
+    }
+
+    /// Deletes the released volume files whose readers have had time to finish.
+    pub fn remove_due_files(&mut self) -> Result<(), IndexError> {
+        let (now, mut grace_period) = (Instant::now(), self.config.file_removal_grace_period);
+        if self.is_space_low || is_nearly_full(&self.writer) {
+            grace_period /= URGENT_GRACE_PERIOD_DIVISOR;
+        }
+        for (file, _) in
+            self.release_time_by_file.extract_if(.., |_, released_at| now - *released_at >= grace_period)
+        {
             if let Err(error) = self.writer.recycle_file(self.reader.volume(), file) {
                 tracing::warn!(file, %error, "failed to delete a volume file; will retry at the next start");
             }

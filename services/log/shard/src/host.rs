@@ -22,8 +22,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::barrier_requests::BarrierRequestQueue;
-use crate::cleaner::{CleanerConfig, SPACE_CHECKS_PER_GRACE_PERIOD, VolumeCleaner};
-use crate::disk_pressure::{DiskFullPolicy, is_nearly_full};
+use crate::cleaner::{CleanerConfig, VolumeCleaner};
+use crate::disk_pressure::DiskFullPolicy;
 use crate::erase;
 use crate::lanes_summary::ShardLanesSummary;
 use crate::producer_lookups::ProducerLookupQueue;
@@ -533,10 +533,19 @@ impl ShardHost {
             retention_lookup,
             disk_full_policy,
         )));
-        let mut scan_delay = config.lane_scan_interval;
+        let (mut scan_delay, mut last_pass_end) = (config.lane_scan_interval, Instant::now());
         loop {
-            let _ = tokio::time::timeout(scan_delay, self.cleanup_trigger.notified()).await;
-            let result = self.run_cleaner_pass(&cleaner, config, &mut scan_delay, &on_report).await;
+            let delay =
+                scan_delay.saturating_sub(last_pass_end.elapsed()).min(cleaner.lock().removal_check_delay());
+            let is_triggered = tokio::time::timeout(delay, self.cleanup_trigger.notified()).await.is_ok();
+            let _guard = self.cleaner_lock.lock().await;
+            let is_pass_due = is_triggered || last_pass_end.elapsed() >= scan_delay;
+            let mut result =
+                run_blocking_cleaner_work(&cleaner, |cleaner| Ok(cleaner.remove_due_files()?)).await;
+            if is_pass_due && result.is_ok() {
+                result = self.run_cleaner_pass(&cleaner, &mut scan_delay, &on_report).await;
+                last_pass_end = Instant::now();
+            }
             if let Err(error) = result {
                 match error {
                     CompactionError::Index(error) => {
@@ -558,11 +567,9 @@ impl ShardHost {
     async fn run_cleaner_pass(
         &self,
         cleaner: &Arc<Mutex<VolumeCleaner>>,
-        config: CleanerConfig,
         scan_delay: &mut Duration,
         on_report: impl Fn(crate::CleanupReport),
     ) -> Result<(), CompactionError> {
-        let guard = self.cleaner_lock.lock().await;
         let (clock, scan_start) = (self.shared.clock.clone(), Instant::now());
         let (report, due_files) =
             run_blocking_cleaner_work(cleaner, move |cleaner| cleaner.trim_all_lanes(&*clock)).await?;
@@ -593,15 +600,8 @@ impl ShardHost {
             run_blocking_cleaner_work(cleaner, |cleaner| Ok(cleaner.release_compacted_files())).await?;
         // Flush again, so that the next recovery starts after the released files.
         self.flush_index().await;
-        drop(guard);
-        for _ in 0..SPACE_CHECKS_PER_GRACE_PERIOD {
-            tokio::time::sleep(config.file_removal_grace_period / SPACE_CHECKS_PER_GRACE_PERIOD).await;
-            if run_blocking_cleaner_work(cleaner, |cleaner| Ok(is_nearly_full(&cleaner.writer))).await? {
-                break;
-            }
-        }
-        let _guard = self.cleaner_lock.lock().await;
-        run_blocking_cleaner_work(cleaner, move |cleaner| Ok(cleaner.remove_files(&released_files)?)).await
+        cleaner.lock().schedule_removal(released_files);
+        Ok(())
     }
 
     /// Returns the shards that this node still has, although it must not store them any more.

@@ -338,3 +338,36 @@ fn removed_file_has_no_dead_bytes() {
     drop(runtime);
     node.shut_down(process);
 }
+
+#[test]
+fn retention_continues_during_a_grace_period() {
+    const CONFIG: CleanerConfig =
+        CleanerConfig { file_removal_grace_period: Duration::from_secs(3600), ..FAST_CLEANER_CONFIG };
+    let (mut node, runtime) = (SimNode::new(27), runtime());
+    let process = runtime.block_on(async {
+        let process = start_with_capacity(&mut node, u64::MAX);
+        assert!(process.wait_ready().await);
+        let retention: RetentionLookup =
+            Arc::new(|_| Some(LaneRetention { max_retained_bytes: Some(1), ..LaneRetention::default() }));
+        let compacted_files = AtomicU64::new(0);
+        let cleaner = process.host.run_cleaner(CONFIG, retention, DiskFullPolicy::Reject, |report| {
+            compacted_files.fetch_add(report.compacted_file_count, Ordering::Relaxed);
+        });
+        let publisher = async {
+            let lane = lane(STREAM, partition_in_shard(0));
+            for batch_index in 0..100 {
+                publish_and_wait(&process, lane, batch_index).await;
+            }
+            wait_until("two files are compacted", || compacted_files.load(Ordering::Relaxed) >= 2).await;
+            publish_and_wait(&process, lane, 100).await;
+            wait_until("a later pass has run", || lane_bounds(&process, lane).0 >= Offset(200)).await;
+        };
+        tokio::select! {
+            () = cleaner => panic!("the cleaner has stopped"),
+            () = publisher => {}
+        }
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}

@@ -1,0 +1,154 @@
+"""Restores, rollbacks and mirror repairs keep the events that only a bucket has, and leave one history."""
+
+import json
+import re
+import shutil
+import subprocess
+import time
+
+from .cluster import meridian_command
+from .scenario import Scenario
+from .stream import NAME, PARTITIONS, Stream
+from .support import MIB, wait_until
+from .test_lifecycle import attempt
+
+
+def event_numbers(node):
+    """Ignores the exit status, because a marker for lost events follows the recovered ones."""
+    return sorted(int(line[:9]) for line in attempt(node, f"consume {NAME} --until-latest --raw").stdout.splitlines())
+
+
+class Recovery(Scenario):
+    def start(self, *regions, mirrors_have_buckets=True):
+        self.cluster, self.configs = self.new_cluster(*regions), {}
+        for node in self.cluster.nodes:
+            self.cluster.format(node)
+            config = node.config.read_text().replace("[storage]", '[storage]\nheld_for_regions = "1B"')
+            self.configs[node] = config
+            has_bucket = mirrors_have_buckets or node.region == "us"
+            node.config.write_text(config if has_bucket else re.sub(r"\[tiering\][^[]*", "", config))
+            node.start()
+        for node in self.cluster.nodes:
+            node.wait_until_ready()
+        self.stream = Stream(self.cluster.nodes[0])
+        self.upload()
+        self.wait_until_verified()
+        return self.cluster.nodes
+
+    def upload(self):
+        self.stream.publish(2 * MIB)
+        node, size = self.stream.node, self.stream.published_bytes
+        wait_until("the events are uploaded", lambda: node.metric("tier_stored_bytes") >= size)
+
+    def control_links(self, action):
+        for region in ("eu", "ap"):
+            self.cluster.nodes[-1].run(f"link {action} us {region}")
+        time.sleep(1)
+
+    def wait_until_verified(self):
+        wait_until("the regions agree", lambda: attempt(self.stream.node, f"verify {NAME}").returncode == 0)
+
+    def wait_until_readable(self, node):
+        wait_until(f"{node.region} has each event once", lambda: event_numbers(node) == list(range(self.stream.count)))
+
+    def take_snapshot(self, node):
+        node.kill()
+        shutil.copytree(node.data, node.folder / "snapshot")
+        node.restart()
+
+    def roll_back(self, node):
+        node.kill()
+        shutil.rmtree(node.data)
+        (node.folder / "snapshot").rename(node.data)
+        node.restart()
+
+    def test_rollback_restores_the_shard_and_a_drain_waits_for_its_events(self):
+        us, eu, ap = self.start("us", "eu", "ap", mirrors_have_buckets=False)
+        self.control_links("pause")
+        self.take_snapshot(us)
+        self.upload()
+        # The other regions detect a rollback by the writes that the node has reported.
+        time.sleep(3)
+        self.roll_back(us)
+        us.wait_for_log("the shard is restored")
+        self.upload()
+        self.control_links("resume")
+        self.wait_until_readable(us)
+        self.wait_until_readable(eu)
+        wait_until("eu lists its gap", lambda: NAME in attempt(eu, "gap list").stdout)
+        self.assertIn("bucket of its own", attempt(us, f"verify {NAME}").stdout)
+        eu.run("region remove us --no-wait --yes")
+        time.sleep(10)
+        self.wait_until_readable(eu)
+        eu.run("region remove us --cancel")
+        for node in (eu, ap):
+            node.config.write_text(self.configs[node])
+            node.restart()
+        self.wait_until_verified()
+        self.assertEqual(self.stream.read_with_kafka(us), self.stream.count)
+        eu.run("region remove us --yes")
+        us.kill()
+        self.wait_until_readable(eu)
+
+    def test_region_restore_prefers_the_bucket_to_replaced_writes(self):
+        *us, eu, _ = self.start("us", "us", "us", "eu", "ap")
+        self.control_links("pause")
+        shards = json.loads(us[0].run("shard list --json"))
+        survivor = us[shards[0]["leader"] - 1]
+        lost = [node for node in us if node != survivor]
+        self.stream.node = survivor
+        producer = self.stream.kafka_producer()
+        self.stream.publish(MIB, producer)
+        for node in lost:
+            node.kill()
+        for partition in range(PARTITIONS):
+            producer.produce(NAME, b"999999999 never acknowledged", partition=partition)
+        producer.flush(1)
+        producer.purge()
+        del producer
+        survivor.kill()
+        for node in lost:
+            node.start()
+        for node in lost:
+            node.wait_until_ready()
+        self.stream.node = lost[0]
+        self.upload()
+        for node in lost:
+            node.kill()
+        self.stream.node = survivor
+        survivor.start()
+        time.sleep(10)
+        eu.run(f"region restore us --lost={lost[0].id},{lost[1].id}")
+        survivor.wait_for_log("discarding saved writes")
+        self.control_links("resume")
+        self.wait_until_readable(survivor)
+        self.wait_until_verified()
+        survivor.kill()
+        self.wait_until_readable(eu)
+
+    def test_repaired_mirrors_that_receive_checkpoints_replace_their_tiers(self):
+        us, *mirrors = self.start("us", "eu", "ap")
+        self.take_snapshot(us)
+        self.upload()
+        self.stream.wait_until_evicted(*mirrors)
+        self.control_links("pause")
+        self.cluster.stop()
+        self.roll_back(us)
+        self.stream.publish(MIB)
+        for node in mirrors:
+            node.restart()
+        wait_until("the origin's tier is truncated", lambda: us.metric("tier_diverged_lanes_total"))
+        repair = subprocess.Popen(meridian_command("shard", "repair", "us", f"--endpoint={us.endpoint}"))
+        self.addCleanup(repair.wait)
+        self.addCleanup(repair.kill)
+        wait_until("the copies are uploaded", lambda: us.metric("tier_stored_bytes") >= 6 * MIB)
+        # The volume erases the evicted frames within `dropped_leaves_within`, and a restart empties the caches.
+        time.sleep(15)
+        us.restart()
+        self.control_links("resume")
+        for node in mirrors:
+            wait_until("the copies are healed", lambda node=node: node.metric("tier_filled_bytes_total") >= 3 * MIB)
+            self.assertEqual(node.metric("tier_diverged_lanes_total"), PARTITIONS)
+        self.wait_until_verified()
+        self.assertEqual(set(event_numbers(us)), set(range(self.stream.count)))
+        self.assertEqual(event_numbers(mirrors[0]), event_numbers(us))

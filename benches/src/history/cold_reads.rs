@@ -167,6 +167,8 @@ async fn read_cold(
     events: u64,
     stored_bytes: u64,
 ) -> Result<(f64, f64), BenchError> {
+    // A killed node repeats its latest evictions.
+    sleep(EVICTION_TIME).await;
     let seconds = time_read(&cluster.regions()[0].client, partition, events).await?;
     let cold_bytes = cluster.metric_sum("meridian_tier_read_bytes_total").await?;
     if cold_bytes < 0.99 * stored_bytes as f64 {

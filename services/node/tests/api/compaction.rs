@@ -17,7 +17,7 @@ use crate::kafka_client::{KafkaClient, add_kafka_listener};
 use crate::late_events::{STREAM, wait_for_segment};
 use crate::link_controls::{pause, resume};
 use crate::mirror_retention::enable_fast_retention;
-use crate::residency::is_on_disk;
+use crate::residency::{is_on_disk, paths_under};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, values_by_partition};
 use crate::support::*;
 use crate::survival::survive;
@@ -360,9 +360,14 @@ async fn without_a_catalog_majority_only_a_rolled_back_node_refuses_reads() {
     stop(&mut nodes[3]).await;
     let data_dir = nodes[3].config.data_dir().canonicalize().unwrap();
     let snapshot = data_dir.with_extension("snapshot");
-    assert!(
-        std::process::Command::new("cp").arg("-a").args([&data_dir, &snapshot]).status().unwrap().success()
-    );
+    std::fs::create_dir(&snapshot).unwrap();
+    for path in paths_under(&data_dir) {
+        let copy = snapshot.join(path.strip_prefix(&data_dir).unwrap());
+        match path.is_dir() {
+            true => std::fs::create_dir(copy).unwrap(),
+            false => std::fs::write(copy, std::fs::read(path).unwrap()).unwrap(),
+        }
+    }
     nodes[3].restart().await;
     table(&nodes[0]).write("a").await;
     table(&nodes[2]).wait_for("1:b1").await;

@@ -1,5 +1,7 @@
 //! Tests of data residency: errors in excluded regions, checks at the source, dead letters, tenants and Kafka topics.
 
+use std::io::BufRead as _;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
@@ -264,10 +266,26 @@ async fn fail_first_job_and_commit(node: &TestNode, stream: &str) -> Lane {
     lane
 }
 
+/// Lists a directory recursively, each directory before its contents.
+pub fn paths_under(directory: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| [vec![path.clone()], paths_under(&path)].concat()).collect()
+}
+
 pub fn is_on_disk(node: &TestNode, text: &str) -> bool {
-    let data_dir = node.config.file.parent().unwrap();
-    let grep = std::process::Command::new("grep").args(["-rlF", text]).arg(data_dir).output();
-    !grep.unwrap().stdout.is_empty()
+    let paths = paths_under(node.config.file.parent().unwrap());
+    let mut contents = paths.iter().filter_map(|path| std::fs::read(path).ok());
+    let (first, others) = text.as_bytes().split_first().unwrap();
+    contents.any(|bytes| {
+        // Unlike a search over windows, `skip_until` is fast in an unoptimised build.
+        let mut rest = bytes.as_slice();
+        while rest.skip_until(*first).unwrap() > 0 {
+            if rest.starts_with(others) {
+                return true;
+            }
+        }
+        false
+    })
 }
 
 async fn check_transactional_metadata(node: &TestNode) {

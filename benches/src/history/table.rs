@@ -18,8 +18,8 @@ const KEYS: u64 = 1_000;
 const BASELINE_UPDATES: u64 = 100_000;
 const READS: usize = 201;
 const NODE_SETTINGS: &str = "[storage]\nretention_check_every = '1s'\ndropped_leaves_within = '5s'\n";
-/// Longer than `dropped_leaves_within`, two checks and the 10 s for which a released file stays readable.
-const SETTLING_TIME: Duration = Duration::from_secs(20);
+/// Longer than `dropped_leaves_within`, two checks of up to 6 s, and the 10 s for which a released file stays readable.
+const SETTLING_TIME: Duration = Duration::from_secs(35);
 
 pub async fn measure(
     bench: &BenchRunner<'_>,

@@ -342,7 +342,12 @@ async fn write_that_a_failover_hides_is_erased_before_the_home_returns() {
     resume(&nodes[2]).await;
     for node in &nodes {
         table(node).wait_for("1:b1").await;
-        wait_until("the value is erased", async || !is_on_disk(node, "hidden-value")).await;
+        wait_until("the value is erased", async || {
+            // Each check reads all of the node's files.
+            sleep(Duration::from_secs(1)).await;
+            !is_on_disk(node, "hidden-value")
+        })
+        .await;
     }
     wait_until("the regions agree", async || verify_regions(&nodes, STREAM).await.agree).await;
     move_home(&nodes, "us", false).await;

@@ -233,6 +233,10 @@ impl TieredLane {
         let end = piece.blocks_from(from, max_bytes).end.min(before);
         while from < end {
             let blocks = piece.blocks_from(from, window_bytes / CHUNKS_PER_WINDOW);
+            // Blocks with large batches would otherwise fill the cache, and delay the loads that readers wait for.
+            if blocks.bytes > self.tier().loads.bytes_per_lane() {
+                return;
+            }
             let request = self.chunk_request(piece, blocks, window_bytes);
             from = self.tier().loads.prefetch(piece.source(), request).unwrap_or(end);
         }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures::FutureExt as _;
 use meridian_connect::target::ConnectionFlags;
+use meridian_node::config::LogSection;
 use meridian_sdk::v1::Stream;
 use meridian_sdk::{Admin, ConsumeError, ConsumerOptions, Item, Reason, StartFrom};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
@@ -115,6 +116,9 @@ pub fn looks_like_cursor(text: &str) -> bool {
 }
 
 pub async fn run(args: Args) -> CommandOutcome {
+    // The client logs the node's warnings, such as why tiered events are unavailable. This command reports gaps itself.
+    let level = "meridian_sdk::consumer=warn,meridian_sdk::consumer::gap_policy=off".to_owned();
+    let _ = meridian_node::log::init(&LogSection { level, ..LogSection::default() });
     if let Some(group) = &args.group {
         return member::run(&args, group).await;
     }

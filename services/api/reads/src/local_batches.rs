@@ -7,7 +7,7 @@ use meridian_batch::{BatchError, BatchView, DenseRuns, TransactionMarker, retain
 use meridian_metadata::catalog::Catalog;
 use meridian_storage::Frame;
 use meridian_storage::index::TransactionStatus;
-use meridian_types::{Lane, LogEpoch, Offset};
+use meridian_types::{Lane, LogEpoch, Offset, ProducerId};
 
 use crate::lane_read::{LaneBatch, is_gap_marker};
 
@@ -21,6 +21,12 @@ pub(crate) fn stored_batch(frame: Frame) -> LaneBatch {
         batch: frame.payload,
         transaction_status: TransactionStatus::Committed,
     }
+}
+
+/// Returns the producer ID if `batch` is a transactional data batch.
+pub(crate) fn transactional_producer_id(batch: &LaneBatch) -> Option<ProducerId> {
+    let view = BatchView::new(&batch.batch).ok()?;
+    (view.is_transactional() && !view.is_control()).then(|| view.producer_id())
 }
 
 pub(crate) fn abort_quarantined_batches(catalog: &Catalog, lane: Lane, batches: &mut [LaneBatch]) {

@@ -3,21 +3,23 @@
 use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
-use meridian_batch::{BatchView, TransactionMarker};
+use meridian_batch::TransactionMarker;
 use meridian_metadata::catalog::CutOutcome;
 use meridian_shard::LaneFrames;
 use meridian_storage::FrameKind;
 use meridian_storage::index::TransactionStatus;
 use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Lane, LogEpoch, Offset, ProducerId, ShardId, StreamId, Timestamp};
+use meridian_types::{Lane, LogEpoch, Offset, ShardId, StreamId, Timestamp};
 use meridian_wire::ApiError;
 
 pub use crate::blocking::run_blocking;
 use crate::compaction_progress::LanePurge;
 use crate::extents::StoredLaneExtent;
 use crate::lane_read::{LaneBatch, damaged_batch_error, is_complete, is_gap_marker};
-use crate::local_batches::{abort_quarantined_batches, clip_before, expand_batches, stored_batch};
+use crate::local_batches::{
+    abort_quarantined_batches, clip_before, expand_batches, stored_batch, transactional_producer_id,
+};
 use crate::reads::ReadRouter;
 use crate::stale_values::{check_no_missed_purge, read_without_stale_values};
 use crate::tier::extents::extend_extents;
@@ -281,12 +283,6 @@ fn mark_lost_events(batches: &mut [LaneBatch]) {
             batch.transaction_status = TransactionStatus::Unknown;
         }
     }
-}
-
-/// Returns the producer ID if `batch` is a transactional data batch.
-fn transactional_producer_id(batch: &LaneBatch) -> Option<ProducerId> {
-    let view = BatchView::new(&batch.batch).ok()?;
-    (view.is_transactional() && !view.is_control()).then(|| view.producer_id())
 }
 
 #[cfg(test)]

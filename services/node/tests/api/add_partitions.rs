@@ -24,19 +24,19 @@ pub async fn increase_partitions(node: &TestNode, stream: &str, partitions: u32)
     node.streams().update_stream(request).await.unwrap();
 }
 
-fn keyed_event(key: &str, value: &str) -> v1::Event {
+pub fn keyed_event(key: &str, value: &str) -> v1::Event {
     v1::Event { key: Some(Bytes::copy_from_slice(key.as_bytes())), ..event_with_value(value) }
 }
 
 /// Publishes with a fixed producer id and explicit sequence numbers, so that tests can simulate retries.
-struct IdempotentProducer<'a> {
-    node: &'a TestNode,
-    id: i64,
+pub struct IdempotentProducer<'a> {
+    pub node: &'a TestNode,
+    pub id: i64,
 }
 
 impl IdempotentProducer<'_> {
     /// Returns the partition and offset of each event.
-    async fn publish(&self, sequence: i32, events: &[v1::Event]) -> Result<Vec<(u32, u64)>, ApiError> {
+    pub async fn publish(&self, sequence: i32, events: &[v1::Event]) -> Result<Vec<(u32, u64)>, ApiError> {
         let producer = Some(v1::Producer { id: self.id, epoch: 0, sequence });
         let request = v1::PublishRequest { producer, ..publish_request("a", events.to_vec()) };
         let partition_and_offset = |result: &v1::EventResult| {

@@ -12,17 +12,21 @@ use meridian_node::config::{ConfigDuration, NodeConfig};
 use meridian_sdk::verify::{CopyStatus, RemoteCopy, Report, verify};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_segments::{MasterKeys, STREAMS_PREFIX};
-use meridian_types::Timestamp;
+use meridian_types::{Timestamp, partition_for_key};
 use meridian_wire::v1;
 
+use crate::add_partitions::{IdempotentProducer, increase_partitions, keyed_event};
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
-use crate::mirror_retention::enable_fast_retention;
+use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader};
 use crate::support::*;
 use crate::transaction_cuts::{read_natively, read_with_kafka, subscribe};
 
 const STREAM: &str = "orders";
+const LATEST: i64 = -1;
 const EARLIEST: i64 = -2;
+const EARLIEST_LOCAL: i64 = -4;
+const LATEST_TIERED: i64 = -5;
 
 fn bucket_dir(config: &NodeConfig) -> PathBuf {
     config.file.parent().unwrap().with_extension("bucket")
@@ -65,7 +69,8 @@ async fn publish(node: &TestNode, stream: &str, numbers: &[u64]) {
     node.publish_batch(batch_request(stream, 0, batch.build().unwrap())).await.unwrap();
 }
 
-async fn transact(kafka: &mut KafkaClient, value: &'static str, is_committed: bool) {
+/// Returns the request that ends the transaction.
+async fn open_transaction(kafka: &mut KafkaClient, value: &'static str) -> EndTxnRequest {
     let name = TransactionalId(value.into());
     let request = InitProducerIdRequest::default().with_transactional_id(Some(name.clone()));
     let producer = kafka.call(4, request.with_transaction_timeout_ms(60_000)).await;
@@ -78,8 +83,11 @@ async fn transact(kafka: &mut KafkaClient, value: &'static str, is_committed: bo
     kafka.call(3, request.with_v3_and_below_topics(vec![topic])).await;
     let batch = set_transactional_flag(batch_of(&[value], Some((id.0, epoch, 0))));
     kafka.produce(STREAM, batch, 10_000).await.unwrap();
-    let request =
-        EndTxnRequest::default().with_transactional_id(name).with_producer_id(id).with_producer_epoch(epoch);
+    EndTxnRequest::default().with_transactional_id(name).with_producer_id(id).with_producer_epoch(epoch)
+}
+
+async fn transact(kafka: &mut KafkaClient, value: &'static str, is_committed: bool) {
+    let request = open_transaction(kafka, value).await;
     assert_eq!(kafka.call(3, request.with_committed(is_committed)).await.error_code, 0);
 }
 
@@ -91,6 +99,11 @@ async fn wait_until_evicted(node: &TestNode, stream: &'static str, offset: i64) 
         kafka.fetch(stream, offset).await.is_ok() && tiered_bytes().await > before
     })
     .await;
+}
+
+async fn stop(node: &mut TestNode) {
+    node.request_stop();
+    node.wait_stopped().await;
 }
 
 async fn assert_reads(node: &TestNode, stream: &'static str, expected: &[i64]) {
@@ -130,8 +143,7 @@ async fn evicted_events_are_readable_and_a_lost_object_is_an_error() {
     let status = &report.lanes[0].copies[0].status;
     assert!(matches!(status, CopyStatus::Damaged { damaged_at: Some(0), .. }), "{status:?}");
     // A restart empties the caches.
-    node.request_stop();
-    node.wait_stopped().await;
+    stop(&mut node).await;
     node.restart().await;
     publish(&node, STREAM, &[70]).await;
     let mut kafka = KafkaClient::connect(&node).await;
@@ -153,13 +165,18 @@ async fn regions_agree_and_stand_in_for_a_failed_bucket() {
         for node in &nodes {
             assert_reads(node, stream, &[10, 20, 30, 40]).await;
         }
+        let mut kafka = KafkaClient::connect(&nodes[1]).await;
+        wait_until("eu has evicted all lanes", async || kafka.offset_at(stream, EARLIEST_LOCAL).await == 4)
+            .await;
+        for (time, offset) in [(EARLIEST, 0), (LATEST, 4), (LATEST_TIERED, 3), (11, 1), (21, 2), (40, 3)] {
+            assert_eq!(kafka.offset_at(stream, time).await, offset, "time {time} in {stream}");
+        }
         let report = verify_regions(&nodes, stream).await;
         assert!(report.agree && report.events == 4, "{report:?}");
     }
 
     let eu = &mut nodes[1];
-    eu.request_stop();
-    eu.wait_stopped().await;
+    stop(eu).await;
     std::fs::remove_dir_all(bucket_dir(&eu.config)).unwrap();
     eu.restart().await;
     for stream in ["home", "ordered"] {
@@ -175,4 +192,87 @@ async fn regions_agree_and_stand_in_for_a_failed_bucket() {
         );
     }
     assert_eq!(eu.read_metric("meridian_tier_read_bytes_total").await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn retry_after_a_partition_increase_is_compared_with_another_region_if_the_bucket_fails() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "ap"], enable_tiering).await;
+    let us = &mut nodes[0];
+    create_tiered(us, "a", None).await;
+    let key =
+        (0..).map(|n| format!("key{n}")).find(|key| partition_for_key(key.as_bytes(), 2).0 == 1).unwrap();
+    let id = us.init_producer().await;
+    let publish_first = async |node: &TestNode, value: &str| {
+        IdempotentProducer { node, id }.publish(0, &[keyed_event(&key, value)]).await.unwrap()
+    };
+    assert_eq!(publish_first(us, "one").await, [(0, 0)]);
+    wait_until_evicted(us, "a", 0).await;
+    increase_partitions(us, "a", 2).await;
+    assert_eq!(publish_first(us, "one").await, [(0, 0)]);
+
+    stop(us).await;
+    std::fs::remove_dir_all(bucket_dir(&us.config)).unwrap();
+    us.restart().await;
+    assert_eq!(publish_first(us, "one").await, [(0, 0)]);
+    assert_eq!(publish_first(us, "two").await, [(1, 0)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn skipped_transaction_blocks_no_reader_after_a_restart_without_the_catalog() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu"], enable_tiering).await;
+    let [us, eu] = &mut nodes[..] else { unreachable!() };
+    create_tiered(us, STREAM, None).await;
+    open_transaction(&mut KafkaClient::connect(us).await, "10").await;
+    publish(us, STREAM, &[20]).await;
+    wait_for_offset_range(eu, STREAM, 0, 2).await;
+    stop(us).await;
+    wait_until("the transaction is skipped", async || {
+        let request = v1::SkipTransactionsRequest { stream: Some(stream_ref(STREAM)), ..Default::default() };
+        !eu.cluster().skip_transactions(request).await.unwrap().into_inner().transactions.is_empty()
+    })
+    .await;
+    stop(eu).await;
+    eu.restart().await;
+    assert_eq!(read_natively(&mut subscribe(eu, STREAM).await, "20").await, [20]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn untiered_stream_is_readable_after_a_restart_without_the_catalog() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], enable_tiering).await;
+    let [us, eu, ap] = &mut nodes[..] else { unreachable!() };
+    let settings = Some(v1::StreamSettings { partitions: 1, retention_bytes: Some(1), ..Default::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref(STREAM)), settings, timeout_ms: 0 };
+    us.streams().create_stream(request).await.unwrap();
+    publish(us, STREAM, &[10, 20]).await;
+    publish(us, STREAM, &[30]).await;
+    wait_for_offset_range(us, STREAM, 2, 3).await;
+    // The new replica cannot tell whether its leader has deleted or evicted the first batch.
+    let mut added = us.format_node_in("us");
+    us.admit(&added).await;
+    added.restart().await;
+    let wait_for_replica = async |node: &TestNode| {
+        wait_until("the new node stores the lane", async || {
+            let request = v1::ListLanesRequest { stream: Some(stream_ref(STREAM)), this_node_only: true };
+            let response = node.cluster().list_lanes(request).await;
+            response.is_ok_and(|response| {
+                response.into_inner().lanes.iter().any(|lane| (lane.start, lane.end) == (2, 3))
+            })
+        })
+        .await;
+    };
+    wait_for_replica(&added).await;
+    for node in [eu, ap, &mut added] {
+        stop(node).await;
+    }
+    added.restart().await;
+    wait_for_replica(&added).await;
+    let mut kafka = KafkaClient::connect(&added).await;
+    for time in [EARLIEST, 1] {
+        assert_eq!(kafka.offset_at(STREAM, time).await, 2, "time {time}");
+    }
+    assert_eq!(kafka.fetch(STREAM, 0).await, Err(ResponseError::OffsetOutOfRange));
+    assert_eq!(read_natively(&mut subscribe(&added, STREAM).await, "30").await, [30]);
 }

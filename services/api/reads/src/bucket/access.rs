@@ -23,6 +23,8 @@ pub struct TierAccess {
     pub(crate) loads: SharedLoads,
     /// The catalog is newer than the volume's losses up to this generation.
     pub(crate) synced_loss_generation: AtomicU64,
+    /// After the losses up to this generation, no node of the region had a newer catalog.
+    pub(crate) surveyed_loss_generation: AtomicU64,
 }
 
 /// Returns the owner that the bucket's marker must name.
@@ -46,6 +48,7 @@ impl TierAccess {
             damaged_streams: Mutex::default(),
             loads: SharedLoads::new(cache_bytes - cache_bytes / 4),
             synced_loss_generation: AtomicU64::new(0),
+            surveyed_loss_generation: AtomicU64::new(0),
         }
     }
 

@@ -151,7 +151,9 @@ async fn read_stored_batches(
             return Ok(stored);
         }
         // The missing batches may have been evicted since the catalog was read.
-        ExplainedLosses::find(reads, lane.stream).await?.check(lane, start_of(&stored).min(end))?;
+        let missing =
+            from.max(reads.catalog().state().trimmed_before_offset(lane))..start_of(&stored).min(end);
+        ExplainedLosses::find(reads, lane.stream).await?.check(lane, missing)?;
         local = Some(stored);
     }
 }

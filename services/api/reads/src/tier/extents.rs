@@ -48,8 +48,9 @@ pub(crate) async fn extend_extents(
     for extent in &mut extents {
         let (lane, tiered) = (extent.lane, catalog.tiers().lane(extent.lane, region));
         let (start, bytes) = combine(extent.start_offset, extent.end_offset, extent.retained_bytes, tiered);
-        let unexplained = losses.unexplained_from(lane).max(tiered.map_or(Offset::ZERO, |tiered| tiered.end));
-        let start = start.min(unexplained).max(catalog.trimmed_before_offset(lane));
+        let trimmed = catalog.trimmed_before_offset(lane);
+        let unlisted = tiered.map_or(trimmed, |tiered| tiered.end.max(trimmed));
+        let start = start.min(losses.first_unexplained(lane, unlisted)).max(trimmed);
         (extent.start_offset, extent.retained_bytes) = (start.min(extent.start_offset), bytes);
     }
     let Some(time) = time else { return Ok(extents) };
@@ -101,9 +102,7 @@ async fn find_earlier_offset(
                 }
             }
         }
-        if summary.map_or(from, |summary| summary.end.max(from)) < local {
-            losses.check(lane, local)?;
-        }
+        losses.check(lane, summary.map_or(from, |summary| summary.end.max(from))..local)?;
         return Ok(None);
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::catalog_sync::sync_catalog;
+use super::catalog_sync::explain_losses;
 use crate::reads::ReadRouter;
 
 const CLAIM_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ pub async fn run_tier_monitor(reads: ReadRouter) {
     };
     let follow_losses = async {
         loop {
-            sync_catalog(&reads, tier, reads.shard_host().reader().last_loss_generation()).await;
+            explain_losses(&reads, tier).await;
             sleep(POLL_INTERVAL).await;
         }
     };

@@ -4,16 +4,17 @@
 //! therefore shows as a gap or an unknown outcome that the row covers.
 
 use meridian_segments::BLOCK_BYTES;
+use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::ApiError;
 
-use super::catalog_sync::ExplainedLosses;
+use super::catalog_sync::{ExplainedLosses, is_untiered};
 use super::chunks::TieredLane;
 use crate::blocking::run_blocking;
 use crate::bucket::bucket_wait::unless_waiting_for_bucket;
 use crate::gap_search::{ReadMode, split_at_gap};
 use crate::lane_read::LaneBatch;
-use crate::local_batches::{abort_quarantined_batches, clip_before};
+use crate::local_batches::{abort_quarantined_batches, clip_before, transactional_producer_id};
 use crate::read_source::ReadSource;
 use crate::reads::ReadRouter;
 
@@ -69,9 +70,35 @@ pub(crate) async fn complete_read(
         if is_catalog_checked || before <= from.max(tiered_end) {
             return Ok(local);
         }
-        ExplainedLosses::find(reads, lane.stream).await?.check(lane, before)?;
+        let has_lost_outcome =
+            gap.has_unknown_transaction_outcome && has_lost_outcome(reads, lane, &local, before).await?;
+        let missing =
+            from.max(tiered_end)..if has_lost_outcome { before } else { local[0].previous_end().min(before) };
+        if missing.is_empty() {
+            return Ok(local);
+        }
+        ExplainedLosses::find(reads, lane.stream).await?.check(lane, missing)?;
         is_catalog_checked = true;
     }
+}
+
+/// Whether missing frames cause any of the unknown outcomes before `before`. A transaction that readers have skipped, or
+/// whose origin has ended, is instead still open in the index.
+async fn has_lost_outcome(
+    reads: &ReadRouter,
+    lane: Lane,
+    batches: &[LaneBatch],
+    before: Offset,
+) -> Result<bool, ApiError> {
+    let (reader, from) = (reads.shard_host().reader(), batches[0].base_offset);
+    let outcomes = run_blocking(move || reader.transaction_outcomes(lane, from, before)).await?;
+    Ok(batches.iter().take_while(|batch| batch.base_offset < before).any(|batch| {
+        match transactional_producer_id(batch) {
+            Some(producer) => outcomes.status(producer, batch.base_offset) != TransactionStatus::Open,
+            // This is a marker for lost events, whose hole a bucket can fill.
+            None => !is_untiered(reads, lane.stream),
+        }
+    }))
 }
 
 /// Starts to load the evicted batches that a reader will next need from a lane. The read reports any error.

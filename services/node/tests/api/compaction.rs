@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, GroupOptions, Item, StartFrom};
-use meridian_wire::v1;
 use meridian_wire::v1::home_segment::Kind;
 use meridian_wire::v1::log_compaction_status::State;
 use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::subscribe_start::From;
+use meridian_wire::{Reason, v1};
 use tokio::time::{sleep, timeout};
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener};
@@ -44,6 +44,15 @@ fn not_compacted() -> v1::StreamSettings {
 async fn stop(node: &mut TestNode) {
     node.request_stop();
     node.wait_stopped().await;
+}
+
+async fn wait_until_erased(node: &TestNode, value: &str) {
+    wait_until("the value is erased", async || {
+        // Each check reads all of the node's files.
+        sleep(Duration::from_secs(1)).await;
+        !is_on_disk(node, value)
+    })
+    .await;
 }
 
 /// One tenant's stream, through one node.
@@ -122,6 +131,17 @@ impl Table<'_> {
             assert!(start.elapsed() < TEST_TIMEOUT, "node {node} has {events:?} instead of {expected:?}");
             sleep(Duration::from_millis(300)).await;
         }
+    }
+
+    /// Waits until two regions have an event of this region's lane.
+    async fn await_durable(&self, offset: u64) -> Result<(), Reason> {
+        let (stream, region) = (Some(stream_ref(STREAM)), self.node.config.node.region.to_string());
+        let request = v1::ListLanesRequest { stream: stream.clone(), this_node_only: true };
+        let lanes = self.node.cluster().list_lanes(request).await.unwrap().into_inner().lanes;
+        let lane = lanes.into_iter().find(|ends| ends.origin_region == region).unwrap().lane;
+        let position = Some(v1::Position { lane, offset, ..Default::default() });
+        let request = v1::AwaitDurableRequest { stream, position, regions: 2, deadline_ms: 10_000 };
+        self.node.events().await_durable(request).await.map(drop).map_err(|status| api_error(status).reason)
     }
 
     async fn assert_keeps(&self, expected: &str) {
@@ -228,6 +248,35 @@ async fn new_replicas_get_the_survivors_and_a_tombstone_waits_for_one_that_is_aw
     for node in added.iter().chain([&first]) {
         table(node).wait_for("3:b1").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tombstone_erases_a_value_from_a_former_replica() {
+    simulate!();
+    let former = TestNode::start_with(enable_fast_retention).await;
+    former.cluster().set_replication(v1::SetReplicationRequest { replicas: 1 }).await.unwrap();
+    table(&former).create(compacted()).await;
+    table(&former).write("a-deleted-value b1").await;
+    let mut current = former.format_node_in("us");
+    former.admit(&current).await;
+    current.restart().await;
+    let node = former.config.node.id.0;
+    wait_until("the new node can take the replicas", async || {
+        former.cluster().drain_node(v1::DrainNodeRequest { node, undo: false }).await.is_ok()
+    })
+    .await;
+    wait_until("the replicas have moved", async || {
+        let response = former.cluster().list_shards(v1::ListShardsRequest::default()).await.unwrap();
+        let shards = response.into_inner().shards;
+        shards.iter().all(|shard| shard.members == [current.config.node.id.0] && !shard.changing)
+    })
+    .await;
+    table(&current).assert_keeps("0:a-deleted-value 1:b1").await;
+    assert!(is_on_disk(&former, "deleted-value"));
+
+    table(&current).write("a").await;
+    table(&current).wait_for("1:b1").await;
+    wait_until_erased(&former, "deleted-value").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -342,17 +391,23 @@ async fn write_that_a_failover_hides_is_erased_before_the_home_returns() {
     resume(&nodes[2]).await;
     for node in &nodes {
         table(node).wait_for("1:b1").await;
-        wait_until("the value is erased", async || {
-            // Each check reads all of the node's files.
-            sleep(Duration::from_secs(1)).await;
-            !is_on_disk(node, "hidden-value")
-        })
-        .await;
+        wait_until_erased(node, "hidden-value").await;
     }
     wait_until("the regions agree", async || verify_regions(&nodes, STREAM).await.agree).await;
+
+    // Offsets 0 to 3 end up compacted, but only the first two were ever confirmed.
+    let assert_hidden_writes_are_unconfirmed = async || {
+        for offset in 0..4 {
+            let expected = if offset < 2 { Ok(()) } else { Err(Reason::NotLeader) };
+            assert_eq!(Box::pin(us.await_durable(offset)).await, expected, "offset {offset}");
+        }
+    };
+    assert_hidden_writes_are_unconfirmed().await;
     move_home(&nodes, "us", false).await;
     us.write("b2").await;
     eu.wait_for("4:b2").await;
+    us.wait_for("4:b2").await;
+    assert_hidden_writes_are_unconfirmed().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

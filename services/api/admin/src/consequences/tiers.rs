@@ -10,7 +10,8 @@ pub(super) fn compare(Change { before, after }: Change<'_>, report: &mut Report)
         let begins_removal =
             region.removal.is_some() && before.region(region.id).is_some_and(|old| old.removal.is_none());
         if begins_removal && before.tiers().in_region(region.id).next().is_some() {
-            let effect = "lose the keys of its bucket, whose objects remain until you delete them";
+            let effect = "lose the keys of its bucket, whose objects remain; afterwards, \
+                          empty its prefix and destroy its master key, unless another region uses it";
             report.add(Kind::Irreversible, &Object::new("region", &region.name), effect);
         }
         for (id, fill) in after.tiers().pending_fills(region.id) {

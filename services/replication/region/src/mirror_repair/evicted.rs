@@ -16,12 +16,14 @@ use meridian_types::{Hlc, Lane, NodeId, Offset, RegionId, Seq, StreamId};
 use meridian_wire::{ApiError, v1};
 use v1::mirror_repair::Phase;
 
-use super::spanning::{must_publish, track_transaction};
+use super::spanning::{
+    first_open_offset, must_publish, replay_batch, replay_loss, track_producer, undecided_producers,
+};
 use crate::batch_outcome::BatchOutcome;
 
 const MAX_BYTES_PER_READ: u64 = 1 << 20;
-/// How long before the divergence the search for open transactions starts: four times their default maximum timeout.
-const TRANSACTION_SEARCH_MS: u64 = 3_600_000;
+/// The position of a pass that is not running: the replay once it has finished, and publishing until the replay starts.
+const INACTIVE: u64 = u64::MAX;
 
 /// A batch from a node's volume or from its region's bucket.
 #[derive(Clone)]
@@ -82,22 +84,24 @@ impl EvictedEvents<'_> {
             let Some(from) = row.copied_offset.map(Offset) else {
                 let end = self.end_common_to_all(&mirrors, lane).await?;
                 row.copied_offset = Some(end.0);
-                if is_mirror {
-                    // The replicas can know of older transactions, whose frames they still store.
-                    let stored = frames.iter().map(|(frame, _)| &frame.header);
-                    let stored =
-                        stored.filter(|header| header.kind == FrameKind::Events && header.lane() == lane);
-                    let published_offset =
-                        stored.fold(end.0, |first, header| first.min(header.base_offset.0));
-                    let scanned_offset = self.search_start(lane, end).await?;
-                    row.shared_events =
-                        Some(v1::SharedEventScan { scanned_offset, published_offset, ..Default::default() });
-                }
+                row.shared_events = is_mirror.then(|| v1::SharedEventScan {
+                    scanned_offset: end.0,
+                    published_offset: INACTIVE,
+                    ..Default::default()
+                });
                 return Ok(Some(Vec::new()));
             };
             if let Some(scan) = &mut row.shared_events {
-                let shared = self.next_shared_frames(scan, &mirrors, header, from).await?;
-                row.shared_events.take_if(|scan| scan.scanned_offset.min(scan.published_offset) >= from.0);
+                let mut shared = Vec::new();
+                if scan.published_offset == INACTIVE {
+                    self.find_producers(scan, &mirrors, lane, frames, from).await?;
+                } else if scan.scanned_offset != INACTIVE {
+                    self.replay_origin(scan, lane, from).await?;
+                } else if scan.published_offset < from.0 {
+                    shared = self.next_shared_frames(scan, &mirrors, header, from).await?;
+                } else {
+                    row.shared_events = None;
+                }
                 return Ok(Some(shared));
             }
             if from >= evicted_end {
@@ -142,19 +146,62 @@ impl EvictedEvents<'_> {
         Ok((batches.into_values().collect(), end))
     }
 
-    /// Returns the offset from which to look for the transactions that were open at `common_end`.
-    async fn search_start(&self, lane: Lane, common_end: Offset) -> Result<u64, ApiError> {
-        let time_at = |offset: u64| async move {
-            let batches = (self.read_lane)(self.leader, lane, Offset(offset), 1).await?;
-            Ok::<_, ApiError>(batches.first().map_or(u64::MAX, |batch| batch.hlc.time().0))
-        };
-        let (mut low, mut high) = (0_u64, common_end.0);
-        let start_time = time_at(high.saturating_sub(1)).await?.saturating_sub(TRANSACTION_SEARCH_MS);
-        while low < high {
-            let probe = low.midpoint(high);
-            if time_at(probe).await? < start_time { low = probe + 1 } else { high = probe }
+    /// Tracks the transactional producers of the mirrors' next diverged batches. After the last one, starts the replay.
+    async fn find_producers(
+        &self,
+        scan: &mut v1::SharedEventScan,
+        mirrors: &[Vec<NodeId>],
+        lane: Lane,
+        frames: &[(Frame, BatchOutcome)],
+        common_end: Offset,
+    ) -> Result<(), ApiError> {
+        let (batches, end) =
+            self.read_regions(mirrors, lane, Offset(scan.scanned_offset)..Offset(u64::MAX)).await?;
+        for batch in &batches {
+            track_producer(scan, &batch.payload);
         }
-        Ok(low)
+        scan.scanned_offset = end.0;
+        if batches.is_empty() {
+            // The replicas can know of other transactions, whose frames they still store.
+            let stored = frames.iter().map(|(frame, _)| &frame.header);
+            let stored = stored.filter(|header| header.kind == FrameKind::Events && header.lane() == lane);
+            scan.published_offset =
+                stored.fold(common_end.0, |first, header| first.min(header.base_offset.0));
+            let needs_replay = !scan.open_transactions.is_empty() || self.may_have_purged_markers(lane);
+            scan.scanned_offset = if needs_replay { 0 } else { INACTIVE };
+        }
+        Ok(())
+    }
+
+    fn may_have_purged_markers(&self, lane: Lane) -> bool {
+        self.catalog.compaction_horizon(lane.stream).is_some()
+    }
+
+    /// Replays the origin's next batches, until the transactions that were open at `common_end` have ended.
+    async fn replay_origin(
+        &self,
+        scan: &mut v1::SharedEventScan,
+        lane: Lane,
+        common_end: Offset,
+    ) -> Result<(), ApiError> {
+        let batches =
+            (self.read_lane)(self.leader, lane, Offset(scan.scanned_offset), MAX_BYTES_PER_READ).await?;
+        for batch in &batches {
+            if self.may_have_purged_markers(lane) {
+                track_producer(scan, &batch.payload);
+            }
+            let is_shared = batch.base_offset < common_end;
+            if scan.scanned_offset < batch.previous_end.0 {
+                replay_loss(scan, is_shared);
+            }
+            replay_batch(scan, batch.base_offset, &batch.payload, is_shared);
+            scan.scanned_offset = batch.next_offset().0;
+        }
+        if batches.is_empty() || scan.scanned_offset >= common_end.0 && undecided_producers(scan).is_empty() {
+            scan.scanned_offset = INACTIVE;
+            scan.published_offset = scan.published_offset.min(first_open_offset(scan).unwrap_or(u64::MAX));
+        }
+        Ok(())
     }
 
     /// Advances `scan`, and returns the next events from before the divergence that must be published again.
@@ -165,21 +212,8 @@ impl EvictedEvents<'_> {
         header: FrameHeader,
         common_end: Offset,
     ) -> Result<Vec<(Frame, BatchOutcome)>, ApiError> {
-        let (lane, is_first_pass, mut frames) =
-            (header.lane(), scan.scanned_offset < common_end.0, Vec::new());
-        let from = Offset(if is_first_pass { scan.scanned_offset } else { scan.published_offset });
+        let (lane, from, mut frames) = (header.lane(), Offset(scan.published_offset), Vec::new());
         let (ours, end) = self.read_regions(&[vec![self.leader]], lane, from..common_end).await?;
-        if is_first_pass {
-            for batch in ours.iter().filter(|batch| batch.base_offset < end) {
-                track_transaction(scan, batch.base_offset.0, &batch.payload);
-            }
-            scan.scanned_offset = end.0;
-            if end == common_end {
-                scan.published_offset =
-                    scan.open_transactions.values().copied().fold(scan.published_offset, u64::min);
-            }
-            return Ok(frames);
-        }
         let (theirs, end) = self.read_regions(mirrors, lane, from..end).await?;
         // Log compaction can split a batch, and end it with a marker of the same HLC.
         let ours: BTreeMap<Hlc, BatchOutcome> =
@@ -296,6 +330,7 @@ mod tests {
         set_transactional_flag,
     };
     use meridian_storage::ChainHash;
+    use meridian_storage::index::bounded_transaction_number;
     use meridian_types::{LogEpoch, ProducerId, ShardNo, TenantId, Timestamp};
 
     use super::*;
@@ -325,7 +360,10 @@ mod tests {
 
     /// The origin was rolled back to offset 4, and has written offsets 4 and 5 again. The mirror has the old history
     /// from `mirror_start` to 9, and one of its replicas has evicted the offsets before 8.
-    fn republished(mirror_start: u64, content: fn(u64, bool) -> (Bytes, BatchOutcome)) -> (Vec<u64>, bool) {
+    fn republished(
+        mirror_start: u64,
+        content: impl Fn(u64, bool) -> (Bytes, BatchOutcome) + Send + Sync + 'static,
+    ) -> (Vec<u64>, bool) {
         let read_lane: Box<RemoteLaneReader> = Box::new(move |node, _, from, _| {
             let is_origin = node == NodeId(1);
             let offsets = if is_origin { from.0..6 } else { from.0.max(mirror_start)..9 };
@@ -333,7 +371,8 @@ mod tests {
                 previous_end: Offset(offset),
                 base_offset: Offset(offset),
                 event_count: 1,
-                hlc: Hlc(if is_origin && offset >= 4 { 100 + offset } else { offset }),
+                // The batches are days apart.
+                hlc: Hlc((if is_origin && offset >= 4 { 100 + offset } else { offset }) << 48),
                 payload: content(offset, is_origin).0,
                 outcome: content(offset, is_origin).1,
             });
@@ -367,8 +406,9 @@ mod tests {
         assert_eq!(republished(6), (vec![6, 7, 8], true), "two diverged events have expired");
     }
 
-    /// One transaction has offset 0 and its marker. The next has offset 2, and is open at the divergence.
-    fn transactions(offset: u64, is_committed: bool) -> (Bytes, BatchOutcome) {
+    /// `c` and `a` are events that read as committed and as aborted. `C` and `A` are the markers of their transaction, `P`
+    /// is that of the previous one, `B` is a commit that is bounded by offset 1, and `L` is a loss marker.
+    fn parse_batch(symbol: Option<char>) -> (Bytes, BatchOutcome) {
         let marker = TransactionMarker { producer: ProducerId(7), ..TransactionMarker::FILLER };
         let mut builder = BatchBuilder::new(Codec::None);
         builder.push(&Event::default()).unwrap();
@@ -379,20 +419,46 @@ mod tests {
         };
         let plain = builder.build().unwrap();
         let batch = set_transactional_flag(rewrite_batch_producer(&plain, Some(producer)).unwrap());
-        match offset {
-            1 => (marker.to_batch(Timestamp(1)).unwrap(), BatchOutcome::Aborted),
-            2 if !is_committed => (batch, BatchOutcome::Aborted),
-            0 | 2 => (batch, BatchOutcome::Committed),
-            _ => (plain, BatchOutcome::Committed),
-        }
+        let ending = |transaction_number, is_committed| TransactionMarker {
+            transaction_number,
+            is_committed,
+            ..marker
+        };
+        let marker = match symbol {
+            Some('c') => return (batch, BatchOutcome::Committed),
+            Some('a') => return (batch, BatchOutcome::Aborted),
+            Some('P') => ending(1, true),
+            Some('C') => ending(2, true),
+            Some('A') => ending(2, false),
+            Some('B') => ending(bounded_transaction_number(Offset(1)), true),
+            Some('L') => TransactionMarker::LOSS,
+            _ => return (plain, BatchOutcome::Committed),
+        };
+        (marker.to_batch(Timestamp(1)).unwrap(), BatchOutcome::Aborted)
     }
 
     #[test]
     fn evicted_transaction_across_the_divergence_is_published_if_either_history_commits_it() {
-        let expected = [2, 4, 5, 6, 7, 8];
-        assert_eq!(republished(0, transactions).0, expected);
-        assert_eq!(republished(0, |offset, is_origin| transactions(offset, !is_origin)).0, expected);
-        assert_eq!(republished(0, |offset, _| transactions(offset, true)).0, expected);
-        assert_eq!(republished(0, |offset, _| transactions(offset, false)).0, expected[1..]);
+        for (origin, mirror, expected) in [
+            ("cPc.C", "cPa.A", vec![2_u64]),
+            ("cPa.A", "cPc.C", vec![2]),
+            ("cPa.A", "cPa.A", vec![]),
+            // The origin's bucket has the replaced outcome.
+            ("cPa.C", "cPa.A", vec![2]),
+            ("cPc.A", "cPc.C", vec![2]),
+            ("c..cL", "c..c..C", vec![0, 3]),
+            // Some markers do not end the transaction.
+            ("cPaPC", "cPaPA", vec![2]),
+            ("cPa.PA", "cPa.A", vec![]),
+            ("cBaBC", "cBaBA", vec![2]),
+            ("cPa.LC", "cPa.A", vec![]),
+            ("cP..cC", "cP..cC", vec![]),
+        ] {
+            let (mut offsets, _) = republished(0, move |offset, is_origin| {
+                parse_batch(if is_origin { origin } else { mirror }.chars().nth(offset as usize))
+            });
+            offsets.retain(|offset| *offset < 4);
+            assert_eq!(offsets, expected, "origin {origin}, mirror {mirror}");
+        }
     }
 }

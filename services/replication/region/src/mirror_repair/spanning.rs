@@ -1,25 +1,101 @@
 //! Selects the shared batches of a tiered lane that a repair must publish again. Performs no I/O.
 //!
-//! Comparing outcomes is not enough: the origin's bucket can have those of the replaced history. A transaction that was
-//! open at the divergence is therefore published even if both regions report it as committed.
+//! Comparing outcomes is not enough, because the origin's bucket can have those of the replaced history. The origin's
+//! markers are therefore replayed, to find the transactions that were open at the divergence and their new outcomes.
 
-use meridian_batch::BatchView;
+use meridian_batch::{BatchView, TransactionMarker};
+use meridian_storage::index::bounded_transaction_number;
+use meridian_types::Offset;
 use meridian_wire::v1;
 
 use super::selection::is_committed_in_one_history;
 use crate::batch_outcome::BatchOutcome;
 
-/// Updates the open transactions with the lane's next batch.
-pub(super) fn track_transaction(scan: &mut v1::SharedEventScan, offset: u64, payload: &[u8]) {
-    let Ok(batch) = BatchView::new(payload) else { return };
-    if batch.is_control() {
-        scan.open_transactions.remove(&batch.producer_id().0);
-    } else if batch.is_transactional() {
-        scan.open_transactions.entry(batch.producer_id().0).or_insert(offset);
+/// A lane's index ignores the duplicates of at most this many markers.
+const MAX_DUPLICATE_DISTANCE: i32 = 64;
+/// The marker states of a transaction that the origin has ended after the divergence.
+const COMMITTED: u64 = u64::MAX;
+const NOT_COMMITTED: u64 = u64::MAX - 1;
+
+/// Returns the negative key under which `open_transactions` holds a tracked producer's *marker state*: the number of its
+/// last marker, [`COMMITTED`] or [`NOT_COMMITTED`].
+fn marker_key(producer: i64) -> i64 {
+    !producer
+}
+
+/// Tracks the producer of a transactional batch or of a marker.
+pub(super) fn track_producer(scan: &mut v1::SharedEventScan, payload: &[u8]) {
+    if let Ok(batch) = BatchView::new(payload)
+        && batch.is_transactional()
+        && batch.producer_id() != TransactionMarker::FILLER.producer
+    {
+        scan.open_transactions.entry(marker_key(batch.producer_id().0)).or_default();
     }
 }
 
-/// `scan` must have reached the divergence. `origin` is `None` if the origin has deleted the batch.
+/// Returns `None` if the producer is not tracked, or its transaction across the divergence has ended.
+fn last_marker_number(scan: &v1::SharedEventScan, producer: i64) -> Option<i32> {
+    i32::try_from(*scan.open_transactions.get(&marker_key(producer))?).ok()
+}
+
+/// Returns the producers whose transactions await a marker.
+pub(super) fn undecided_producers(scan: &v1::SharedEventScan) -> Vec<i64> {
+    let producers = scan.open_transactions.range(0..).map(|(producer, _)| *producer);
+    producers.filter(|producer| last_marker_number(scan, *producer).is_some()).collect()
+}
+
+pub(super) fn first_open_offset(scan: &v1::SharedEventScan) -> Option<u64> {
+    scan.open_transactions.range(0..).map(|(_, first)| *first).min()
+}
+
+fn end_transaction(scan: &mut v1::SharedEventScan, producer: i64, is_shared: bool, is_committed: bool) {
+    if is_shared {
+        scan.open_transactions.remove(&producer);
+    } else {
+        let state = if is_committed { COMMITTED } else { NOT_COMMITTED };
+        scan.open_transactions.insert(marker_key(producer), state);
+    }
+}
+
+/// Ends all transactions, because their markers may be lost.
+pub(super) fn replay_loss(scan: &mut v1::SharedEventScan, is_shared: bool) {
+    for producer in undecided_producers(scan) {
+        end_transaction(scan, producer, is_shared, false);
+    }
+}
+
+/// Applies the origin's next batch, which `is_shared` if it precedes the divergence.
+pub(super) fn replay_batch(scan: &mut v1::SharedEventScan, offset: Offset, payload: &[u8], is_shared: bool) {
+    let Some(batch) = BatchView::new(payload).ok().filter(BatchView::is_transactional) else { return };
+    let (producer, marker) = (batch.producer_id().0, TransactionMarker::from_batch(&batch));
+    if marker == Some(TransactionMarker::LOSS) {
+        replay_loss(scan, is_shared);
+    }
+    let Some(last_number) = last_marker_number(scan, producer) else { return };
+    let Some(TransactionMarker { transaction_number: number, is_committed, .. }) = marker else {
+        if is_shared {
+            scan.open_transactions.entry(producer).or_insert(offset.0);
+        }
+        return;
+    };
+    if number > 0 {
+        if (0..MAX_DUPLICATE_DISTANCE).contains(&(last_number - number)) {
+            return;
+        }
+        scan.open_transactions.insert(marker_key(producer), number.unsigned_abs().into());
+    } else if number < 0 {
+        // A bounded marker ends only a transaction that starts before its bound.
+        let bound_distance =
+            u64::from(((number - bounded_transaction_number(offset)) & i32::MAX).unsigned_abs());
+        let first = scan.open_transactions.get(&producer);
+        if first.is_none_or(|first| offset.0.saturating_sub(*first) % Offset::ERA_LENGTH <= bound_distance) {
+            return;
+        }
+    }
+    end_transaction(scan, producer, is_shared, is_committed);
+}
+
+/// The replay must have finished. `origin` is `None` if the origin has deleted the batch.
 pub(super) fn must_publish(
     scan: &v1::SharedEventScan,
     offset: u64,
@@ -28,8 +104,13 @@ pub(super) fn must_publish(
     origin: Option<BatchOutcome>,
 ) -> bool {
     let Some(batch) = BatchView::new(payload).ok().filter(|batch| !batch.is_control()) else { return false };
-    let was_open = scan.open_transactions.get(&batch.producer_id().0).is_some_and(|first| *first <= offset);
-    origin.is_some_and(|origin| {
-        is_committed_in_one_history(mirror, origin) || was_open && mirror == BatchOutcome::Committed
-    })
+    let producer = batch.producer_id().0;
+    let was_open =
+        producer >= 0 && scan.open_transactions.get(&producer).is_some_and(|first| *first <= offset);
+    let is_committed = match mirror {
+        BatchOutcome::Committed => true,
+        BatchOutcome::Aborted => scan.open_transactions.get(&marker_key(producer)) == Some(&COMMITTED),
+        BatchOutcome::Withheld => false,
+    };
+    origin.is_some_and(|origin| is_committed_in_one_history(mirror, origin) || was_open && is_committed)
 }

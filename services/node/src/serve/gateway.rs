@@ -153,9 +153,9 @@ impl ClientServers {
         tasks.spawn(meridian_admin::operate::set_draining::run_shard_set_draining(admin_api.clone()));
         tasks.spawn(meridian_admin::operate::set_erasure::run_shard_set_erasure(admin_api.clone()));
         let known_ends = meridian_admin::homes::known_ends::known_ends_lookup(admin_api.clone());
-        tasks.spawn(meridian_region::run_shard_restores(node.region.clone(), known_ends));
-        let tiered_hlcs = meridian_reads::tier::extents::tiered_hlc_lookup(admin_api.reads().clone());
-        tasks.spawn(meridian_region::run_late_frame_recovery(node.region.clone(), tiered_hlcs));
+        let tiered_hlcs = || meridian_reads::tier::extents::tiered_hlc_lookup(admin_api.reads().clone());
+        tasks.spawn(meridian_region::run_shard_restores(node.region.clone(), known_ends, tiered_hlcs()));
+        tasks.spawn(meridian_region::run_late_frame_recovery(node.region.clone(), tiered_hlcs()));
         tasks.spawn(meridian_admin::homes::mover::run_home_moves(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_late_event_appender(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_voter_changes(admin_api.clone()));

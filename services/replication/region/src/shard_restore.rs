@@ -14,7 +14,7 @@ use futures::future::join_all;
 use meridian_metadata::catalog::{CatalogChange, Command, FeatureLevel, ShardWriteKind, shard_accepts_write};
 use meridian_metadata::placement::PlacementChange;
 use meridian_metadata::{ProposeError, RaftRole};
-use meridian_shard::{ReadError, RefillError, RefillStep};
+use meridian_shard::{LogCopy, ReadError, RefillError, RefillStep};
 use meridian_types::{LeaderEpoch, NodeId, Origin, SetVersion, ShardId, listed};
 use meridian_wire::v1;
 use parking_lot::Mutex;
@@ -22,12 +22,15 @@ use parking_lot::Mutex;
 pub use self::lost_events::KnownEndsLookup;
 use self::lost_events::add_lost_events_markers;
 use self::new_era::{describe_risks, plan_new_era};
-use self::plan::{choose_members, exclude_stale_tails, has_lost_majority, needs_restore};
+use self::plan::{
+    choose_members, exclude_stale_tails, has_lost_majority, leader_without_its_epoch, needs_restore,
+};
 use crate::inputs::ClusterAccess;
-use crate::log_copies::{Survey, survey_logs};
+use crate::log_copies::{Survey, read_remote_log, survey_logs};
 use crate::operator_changes::PlacementChangeError;
 use crate::refill::{Refill, RefillFailure};
 use crate::region::Region;
+use crate::tier_recovery::{TieredHlcLookup, count_uncontradicted, last_tiered_hlc};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -73,6 +76,8 @@ pub enum ShardRestoreError {
          `meridian shard restore` to restore that shard too"
     )]
     JournalUnreadable(ShardId),
+    #[error("cannot compare the uncommitted frames of node {0} with the bucket: {1}; check the bucket")]
+    Bucket(NodeId, String),
     #[error("{0}")]
     CatalogRejected(String),
     #[error(transparent)]
@@ -241,7 +246,11 @@ pub async fn restore_shards(
 }
 
 /// Completes the restores of which this node is the restorer, and retires the banned nodes. Never returns.
-pub async fn run_shard_restores(region: Region, find_known_ends: KnownEndsLookup) {
+pub async fn run_shard_restores(
+    region: Region,
+    find_known_ends: KnownEndsLookup,
+    find_tiered_hlc: TieredHlcLookup,
+) {
     let raised_eras = Mutex::default();
     let mut logged_errors: BTreeMap<ShardId, String> = BTreeMap::new();
     loop {
@@ -257,7 +266,9 @@ pub async fn run_shard_restores(region: Region, find_known_ends: KnownEndsLookup
         for shards in shards.chunks(MAX_CONCURRENT_RESTORES) {
             let restores: Vec<_> = shards
                 .iter()
-                .map(|shard| refill_and_lead(&region, *shard, &raised_eras, &find_known_ends))
+                .map(|shard| {
+                    refill_and_lead(&region, *shard, &raised_eras, &find_known_ends, &find_tiered_hlc)
+                })
                 .collect();
             let results = join_all(restores).await;
             for (shard, result) in shards.iter().zip(results) {
@@ -277,6 +288,7 @@ async fn refill_and_lead(
     shard: ShardId,
     raised_eras: &Mutex<BTreeMap<ShardId, SetVersion>>,
     find_known_ends: &KnownEndsLookup,
+    find_tiered_hlc: &TieredHlcLookup,
 ) -> Result<(), ShardRestoreError> {
     let (cluster, origin) = sync_metadata(region).await?;
     let (node, placement) = (region.0.identity.node, region.placement());
@@ -309,7 +321,7 @@ async fn refill_and_lead(
     // Each node responds only once it has applied the bans and the era, so every later leader knows the era too.
     let mut survey = survey_all_copies(region, cluster, &[(shard, epoch)], &BTreeSet::new()).await?;
     let mut copies = survey.copies.remove(&shard).unwrap_or_default();
-    let is_kept = !exclude_stale_tails(row, &mut copies).contains(&node);
+    let mut is_kept = !exclude_stale_tails(row, &mut copies).contains(&node);
     if let Some((node, _)) = copies.iter().find(|(_, copy)| copy.has_queued_frames && shard.origin == origin)
     {
         return Err(ShardRestoreError::MirrorBusy(*node));
@@ -322,6 +334,14 @@ async fn refill_and_lead(
         && row.members.iter().all(|node| copies.get(node).is_some_and(|copy| !copy.is_in_doubt));
     let used_seq = copies.values().map(|copy| copy.committed_seq).max().unwrap_or_default();
     let refill = Refill { region, cluster, replica: &replica, epoch };
+    if let Some((leader, copy)) = leader_without_its_epoch(row, &mut copies)
+        && last_tiered_hlc(&cluster.catalog.state(), shard).is_some()
+        && Box::pin(is_tail_contradicted(&refill, leader, *copy, find_tiered_hlc)).await?
+    {
+        tracing::warn!(%shard, node = %leader, "discarding uncommitted writes that the bucket contradicts");
+        copy.end.seq = copy.committed_seq;
+        is_kept &= leader != node;
+    }
     Box::pin(refill.run(copies, false)).await?;
     if shard.origin == origin {
         refill.apply(RefillStep::SettleTail { is_kept }).await?;
@@ -350,6 +370,26 @@ async fn refill_and_lead(
     region.request_placement_changes(vec![elect]).await?;
     tracing::warn!(%shard, %last_frame, "the shard is restored");
     Ok(())
+}
+
+/// Whether the bucket has another batch in place of one of a node's uncommitted frames.
+async fn is_tail_contradicted(
+    refill: &Refill<'_>,
+    node: NodeId,
+    copy: LogCopy,
+    find_tiered_hlc: &TieredHlcLookup,
+) -> Result<bool, ShardRestoreError> {
+    let mut next = copy.committed_seq.next();
+    while next <= copy.end.seq {
+        let frames = read_remote_log(refill.region, refill.cluster, node, refill.replica.id, next).await;
+        let frames = frames.ok_or(RefillFailure::SourceFailed(node, next))?;
+        let count = count_uncontradicted(&frames, find_tiered_hlc).await;
+        if count.map_err(|error| ShardRestoreError::Bucket(node, error.to_string()))? < frames.len() {
+            return Ok(true);
+        }
+        next = frames[frames.len() - 1].header.last_seq().next();
+    }
+    Ok(false)
 }
 
 /// On the placement leader, drains and removes the nodes that a restore has removed from the catalog.

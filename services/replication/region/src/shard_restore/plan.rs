@@ -51,6 +51,16 @@ pub(super) fn exclude_stale_tails(row: &ShardRow, copies: &mut BTreeMap<NodeId, 
     stale_nodes
 }
 
+/// Returns the last leader's copy if it has no frame of that leader's epoch. Its disk may have been rolled back to
+/// uncommitted frames that were replaced before its election.
+pub(super) fn leader_without_its_epoch<'a>(
+    row: &ShardRow,
+    copies: &'a mut BTreeMap<NodeId, LogCopy>,
+) -> Option<(NodeId, &'a mut LogCopy)> {
+    let last = row.last_elected_leader?;
+    Some((last.node, copies.get_mut(&last.node).filter(|copy| copy.end.epoch.0 < last.epoch.0)?))
+}
+
 /// Returns the new replica set, best log first. `replica_counts` lists the nodes that are available, and is updated.
 pub(super) fn choose_members(
     row: &ShardRow,
@@ -137,5 +147,9 @@ mod tests {
         let row = ShardRow { last_elected_leader: Some(last), ..row(3) };
         assert_eq!(exclude_stale_tails(&row, &mut copies), [NodeId(2)]);
         assert_eq!(copies.values().map(|copy| copy.end.seq.0).collect::<Vec<_>>(), [9, 4, 9]);
+        let (leader, copy) = leader_without_its_epoch(&row, &mut copies).unwrap();
+        assert_eq!(leader, NodeId(1));
+        copy.end.epoch = LogEpoch(2);
+        assert_eq!(leader_without_its_epoch(&row, &mut copies), None);
     }
 }

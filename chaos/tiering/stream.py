@@ -44,9 +44,9 @@ def kafka_settings(node: Node) -> dict[str, str]:
 
 
 class Stream:
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, options: str = "") -> None:
         self.node, self.count = node, 0
-        node.run(f"stream create {NAME} --partitions={PARTITIONS} --local-retention=1s")
+        node.run(f"stream create {NAME} --partitions={PARTITIONS} --local-retention=1s {options}")
 
     @property
     def published_bytes(self) -> int:

@@ -54,6 +54,20 @@ class Lifecycle(Scenario):
         self.wait_until_bucket_is_below(1)
         self.assertEqual(event_numbers(node), [])
 
+    def test_region_erases_a_stream_that_leaves_it(self):
+        self.cluster = self.new_cluster("us", "eu")
+        self.cluster.start()
+        us, eu = self.cluster.nodes
+        self.stream = Stream(us, "--regions=us,eu")
+        self.publish(4 * MIB, us, eu)
+        self.assertNotEqual(self.objects(), {})
+        for options in ("", "--force"):
+            plan = attempt(eu, f"region remove us --dry-run {options}")
+            self.assertIn("whose objects remain", plan.stdout + plan.stderr)
+        eu.run(f"stream update {NAME} --regions=eu --wait --yes")
+        self.assertEqual(self.objects(), {})
+        self.assertEqual(self.stream.read_natively(eu), "")
+
     def test_small_segments_merge_and_idle_stream_costs_nothing(self):
         [node] = self.start("us")
         for _ in range(10):

@@ -133,6 +133,12 @@ test_modules() {
     done
 }
 
+# Runs a released agent with its own driver, and then on the kinds of stream that its release lacks.
+test_conformance() {
+    "$tree/services/sdk/conformance/test.sh" "$1"
+    (cd "$root/services/sdk/conformance" && MERIDIAN_AGENT_SOURCES=$tree/services/sdk python3 -B -m driver --only history "$1")
+}
+
 # test_rust TREE builds a released program with the client crate of TREE, and runs it.
 # The program's workspace has the current lock file, features and profiles, so it reuses the builds of third-party crates.
 # Meridian's crates are outside that workspace, so Cargo identifies them by absolute path and overwrites none of the checkout's builds.
@@ -166,7 +172,7 @@ END
     local options=(--quiet --manifest-path "$package/Cargo.toml" --config=profile.dev.package.meridian-{sdk,wire}.opt-level=0)
     [[ $targets == example* ]] || exec cargo test "${options[@]}" --test "$name"
     cargo build "${options[@]}" --example "$name"
-    MERIDIAN_AGENT_RUST=$CARGO_TARGET_DIR/debug/examples/$name "$tree/services/sdk/conformance/test.sh" rust
+    MERIDIAN_AGENT_RUST=$CARGO_TARGET_DIR/debug/examples/$name test_conformance rust
 }
 
 grep -q "^$release $component " "$here/scenarios.txt" || fail "usage: test.sh RELEASE COMPONENT, with a pair from $here/scenarios.txt"
@@ -210,7 +216,7 @@ case $component in
 go | python | typescript | java)
     select_live_tests
     "services/sdk/$component/test.sh"
-    [[ $release == 0.2.0 ]] || services/sdk/conformance/test.sh "$component"
+    [[ $release == 0.2.0 ]] || test_conformance "$component"
     ;;
 examples) services/sdk/examples/test.sh ;;
 kafka-*) "$kafka/clients/test.sh" "${component#kafka-}" ;;

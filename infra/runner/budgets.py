@@ -89,13 +89,13 @@ BUDGETS = {
     "released:0.2.0:terraform-configurations": Budget(cpu=200, elapsed=255),
     "released:0.2.0:terraform-modules": Budget(cpu=20, elapsed=20),
     "released:0.3.0:examples": Budget(cpu=40, elapsed=65),
-    "released:0.3.0:go": Budget(cpu=35, elapsed=70),
-    "released:0.3.0:java": Budget(cpu=85, elapsed=115),
-    "released:0.3.0:python": Budget(cpu=20, elapsed=45),
-    "released:0.3.0:rust-source": Budget(cpu=120, elapsed=155),
+    "released:0.3.0:go": Budget(cpu=45, elapsed=115),
+    "released:0.3.0:java": Budget(cpu=95, elapsed=160),
+    "released:0.3.0:python": Budget(cpu=30, elapsed=90),
+    "released:0.3.0:rust-source": Budget(cpu=130, elapsed=200),
     "released:0.3.0:terraform-configurations": Budget(cpu=410, elapsed=490),
     "released:0.3.0:terraform-modules": Budget(cpu=20, elapsed=20),
-    "released:0.3.0:typescript": Budget(cpu=50, elapsed=80),
+    "released:0.3.0:typescript": Budget(cpu=60, elapsed=125),
 }
 
 

@@ -21,6 +21,7 @@ from .delivery import DeliveryScenario
 from .events import Failure, Json
 from .failover import run_failover
 from .faults import run_fault, uses_nginx
+from .history import run_history
 from .interop import run_interop
 from .nginx import start_nginx
 from .rules import RULES, Trial
@@ -95,7 +96,8 @@ class Run:
         """Runs the scenarios that use this kind of cluster."""
         faults = [name for name, spec in FAULTS.items() if name in self.scenarios and spec["cluster"] == kind]
         has_short = kind == "basic" and not set(SHORT).isdisjoint(self.scenarios)
-        if not faults and not has_short:
+        has_history = kind == "basic" and "history" in self.scenarios
+        if not faults and not has_short and not has_history:
             return
         async with contextlib.AsyncExitStack() as cleanup:
             enter = cleanup.enter_async_context
@@ -111,6 +113,8 @@ class Run:
                     await self.run_in_turn([name], client, agents[client.name], cluster)
             if has_short and "interop" in self.scenarios:
                 self.record("interop", time.monotonic(), await run_interop(cluster, agents))
+            for client in clients if has_history else ():
+                await self.attempt("history", client, run_history(cluster, client.name, agents[client.name]))
             if faults:
                 pairs = {c.name: (agents[c.name], await enter(c.start_agent(f"{kind}-peer"))) for c in clients}
                 for name in faults:
@@ -140,15 +144,14 @@ def main() -> int:
     mode.add_argument(
         "--nginx", action="store_true", help="connect through an nginx that reloads, and inject its faults"
     )
-    parser.add_argument(
-        "--only", action="append", choices=[*SHORT, *FAULTS], metavar="SCENARIO", help="run only: %(choices)s"
-    )
+    names = [*SHORT, "history", *FAULTS]
+    parser.add_argument("--only", action="append", choices=names, metavar="SCENARIO", help="run only: %(choices)s")
     parser.add_argument("clients", nargs="*", metavar="CLIENT", help=f"default: {' '.join(CLIENTS)}")
     arguments = parser.parse_args()
     if unknown := set(arguments.clients) - set(CLIENTS):
         parser.error(f"unknown client {unknown.pop()}: choose from {', '.join(CLIENTS)}")
     faults = [name for name, spec in FAULTS.items() if arguments.full or (arguments.nginx and uses_nginx(spec))]
-    scenarios = arguments.only or [*SHORT, *faults]
+    scenarios = arguments.only or [*SHORT, *faults, *(["history"] if arguments.full else [])]
     run = Run(scenarios, Path(tempfile.mkdtemp(prefix="meridian-conformance-")), arguments.nginx)
     try:
         asyncio.run(run.run(list(dict.fromkeys(arguments.clients or CLIENTS))))

@@ -32,7 +32,8 @@ async def build_agent(client: str) -> list[str] | None:
         options = ["--manifest-path", str(SDK / "rust/Cargo.toml"), "--message-format", "json-render-diagnostics"]
         messages = map(json.loads, (await output_of(build + options, BUILD_TIMEOUT)).splitlines())
         return [message["executable"] for message in messages if message.get("executable")]
-    last_line = (await output_of([str(SDK / client / "test.sh"), "agent"], BUILD_TIMEOUT)).splitlines()[-1]
+    script = Path(os.environ.get("MERIDIAN_AGENT_SOURCES", SDK), client, "test.sh")
+    last_line = (await output_of([str(script), "agent"], BUILD_TIMEOUT)).splitlines()[-1]
     if last_line.startswith("SKIPPED"):
         print(last_line)
         return None

@@ -487,3 +487,48 @@ async fn reconnecting_latest_by_key_reader_gets_a_gap_only_for_a_later_purge() {
     table.wait_for("3:c1").await;
     assert!(resumes_with_gap().await);
 }
+
+/// Subscribes like the backup command of releases 0.2.0 and 0.3.0. Returns the values and gaps, and the final cursor.
+async fn read_as_earlier_backup(node: &TestNode, from: From) -> (String, From) {
+    let start = v1::SubscribeStart {
+        stream: Some(stream_ref(STREAM)),
+        from: Some(from),
+        credit_bytes: 8 << 20,
+        max_message_bytes: 9 << 20,
+        ..Default::default()
+    };
+    let (mut reader, mut items) = (SubscriptionReader::start(node, start).await, Vec::new());
+    loop {
+        match reader.next().await.unwrap() {
+            Response::Batch(batch) => items.push(values_by_partition(&[batch])[&0].concat()),
+            Response::Gap(gap) => {
+                // `backup verify` recognises this text.
+                assert!(gap.reason.starts_with("log compaction may have purged unread tombstones,"));
+                items.push(format!("gap:{}", gap.first));
+            }
+            Response::Mark(mark) if mark.caught_up => return (items.join(" "), From::Cursor(mark.cursor)),
+            _ => {}
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn earlier_backup_command_gets_a_gap_only_if_it_resumes_before_a_purge() {
+    simulate!();
+    let node = TestNode::start_with(enable_fast_retention).await;
+    let table = table(&node);
+    table.create(compacted()).await;
+    table.write("a1 b1").await;
+    table.wait_for("0:a1 1:b1").await;
+    let (_, first_end) = read_as_earlier_backup(&node, from_earliest()).await;
+    table.write("a c1 b").await;
+    table.wait_for("3:c1").await;
+    table.update(not_compacted()).await;
+
+    assert_eq!(read_as_earlier_backup(&node, first_end).await.0, "gap:2 c1");
+    let (full, full_end) = read_as_earlier_backup(&node, from_earliest()).await;
+    assert_eq!(full, "c1");
+    table.write("d1").await;
+    table.wait_for("3:c1 5:d1").await;
+    assert_eq!(read_as_earlier_backup(&node, full_end).await.0, "d1");
+}

@@ -11,6 +11,10 @@ use crate::manifest::{GroupEntry, LaneEntry, StreamEntry};
 
 const NO_CUT_REASON: &str =
     "the backup has no consistent cut, which needs the command of release 0.4.0 and a finalised upgrade";
+const UNCHECKED_FAULT: &str = "a release before 0.4.0 backed up this compacted stream, so the backup may lack keys or revive \
+ deleted ones; create a new backup with this release";
+/// The start of the gap reason that nodes send to the command of an earlier release.
+const PURGE_GAP_PREFIX: &str = "log compaction may have purged unread tombstones,";
 
 /// The cluster's report on a tenant's cut. See [`v1::TakeBackupCutResponse`].
 #[derive(Default)]
@@ -115,8 +119,8 @@ fn positions(group: &GroupEntry) -> BTreeMap<Lane, u64> {
     positions
 }
 
-/// Returns the regions that may have written transactions to a stream. Earlier releases and interrupted runs do not
-/// record that, but markers take up offsets that are neither events nor gaps.
+/// Returns the regions that may have written transactions to a stream. Reads clear a batch's transactional flag, but
+/// markers take up offsets that are neither events nor gaps.
 pub(crate) fn transactional_regions(entry: &StreamEntry) -> BTreeSet<RegionId> {
     let has_markers = |saved: &&LaneEntry| {
         let first = saved.first_offset.unwrap_or(Offset::ZERO);
@@ -124,8 +128,7 @@ pub(crate) fn transactional_regions(entry: &StreamEntry) -> BTreeSet<RegionId> {
         let missing: u64 = gaps.map(|gap| gap.next_offset.count_since(gap.first_offset.max(first))).sum();
         saved.end_position.next_offset.count_since(first) > saved.end_position.event_count + missing
     };
-    let marked = entry.lanes.iter().filter(has_markers).map(|saved| saved.lane.region);
-    marked.chain(entry.last_transaction_ms.keys().copied()).collect()
+    entry.lanes.iter().filter(has_markers).map(|saved| saved.lane.region).collect()
 }
 
 /// Whether a release before 0.4.0 has skipped offsets of a stream whose settings allow log compaction. Such a backup does
@@ -138,14 +141,14 @@ fn has_unchecked_holes(entry: &StreamEntry, compacts_by_default: bool) -> bool {
         && !transactional_regions(entry).is_empty()
 }
 
-/// Returns the fault of an unchecked copy, if its settings or the `source` stream show that log compaction was active.
+/// Returns the fault of an unchecked copy that has passed a purge, or that log compaction may have overtaken, because its
+/// settings or the `source` stream show that compaction was active.
 pub(crate) fn unchecked_compaction_fault(entry: &StreamEntry, source: Option<&v1::Stream>) -> Option<String> {
+    let has_passed_purge =
+        !entry.is_horizon_checked && entry.gaps.iter().any(|gap| gap.reason.starts_with(PURGE_GAP_PREFIX));
     let settings = source.filter(|row| was_compacted(row)).and_then(|row| row.settings.as_ref());
     let compacts_by_default = settings.is_some_and(|settings| LogCompaction::get(&settings.labels).is_none());
-    has_unchecked_holes(entry, compacts_by_default).then(|| {
-        "a release before 0.4.0 backed up this compacted stream, so the backup may lack keys or revive deleted ones; \
-         create a new backup with this release".to_owned()
-})
+    (has_passed_purge || has_unchecked_holes(entry, compacts_by_default)).then(|| UNCHECKED_FAULT.to_owned())
 }
 
 /// Describes how the streams of a backup may be inconsistent, whichever release wrote it.
@@ -155,7 +158,7 @@ pub(crate) fn inconsistency_messages(entries: &[StreamEntry]) -> Vec<String> {
         if has_unchecked_holes(entry, true) {
             messages.insert(format!(
                 "a release before 0.4.0 backed up {}; if the cluster already compacted that stream, the backup may lack \
-                 keys or revive deleted ones",
+                 keys that were updated while it ran",
                 entry.qualified_name()
             ));
         }
@@ -183,7 +186,7 @@ mod tests {
 
     use super::*;
     use crate::manifest::encode_settings;
-    use crate::pack::LanePosition;
+    use crate::pack::{LaneGap, LanePosition};
     use crate::stream_cut::StreamCut;
 
     const LANE: Lane =
@@ -261,6 +264,23 @@ mod tests {
             assert_eq!(inconsistency_messages(&[StreamEntry { cut: None, ..entry.clone() }]).len(), count);
             assert!(inconsistency_messages(&[entry]).is_empty());
         }
+    }
+
+    #[test]
+    fn gap_at_a_purge_is_a_fault_whatever_the_settings() {
+        let is_fault = |reason: &str| {
+            let gap = LaneGap {
+                lane: LANE.into(),
+                first_offset: Offset(9),
+                next_offset: Offset(10),
+                reason: reason.to_owned(),
+            };
+            unchecked_compaction_fault(&StreamEntry { gaps: vec![gap], ..stream(9, &[]) }, None).is_some()
+        };
+        assert!(is_fault(
+            "log compaction may have purged unread tombstones, so a backup may contain deleted keys"
+        ));
+        assert!(!is_fault("no reachable node has these events any more"));
     }
 
     #[test]

@@ -257,9 +257,6 @@ pub(crate) struct StreamEntry {
     pub cut: Option<StreamCut>,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub events_outside_cut: u64,
-    /// When each region stored the last transactional batch that was copied.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub last_transaction_ms: BTreeMap<RegionId, u64>,
     /// Why the tenant's transactions may be split.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inconsistency: Option<String>,

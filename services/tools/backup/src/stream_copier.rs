@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use meridian_batch::BatchView;
 use meridian_sdk::{Client, ConsumerOptions, LaneRange, RangeDigest, SdkError, StartFrom, StoredItem, v1};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId};
 use tokio::task::JoinHandle;
@@ -48,7 +47,6 @@ pub(crate) struct StreamCopier<'a> {
     newest_batch_ms: Option<u64>,
     pub copied_events: u64,
     pub copied_bytes: u64,
-    last_transaction_ms: BTreeMap<RegionId, u64>,
 }
 
 impl<'a> StreamCopier<'a> {
@@ -98,9 +96,6 @@ impl<'a> StreamCopier<'a> {
             newest_batch_ms: previous.map_or(Some(0), |previous| previous.newest_batch_ms),
             copied_events: 0,
             copied_bytes: 0,
-            last_transaction_ms: previous
-                .map(|previous| previous.last_transaction_ms.clone())
-                .unwrap_or_default(),
         }
     }
 
@@ -115,7 +110,6 @@ impl<'a> StreamCopier<'a> {
         let mut copier = Self {
             entry_being_recopied: Some(earlier),
             newest_batch_ms: earlier.newest_batch_ms,
-            last_transaction_ms: earlier.last_transaction_ms.clone(),
             ..Self::from_entry(archive, earlier.id, backup, None)
         };
         let (mut is_reused, mut start_positions) = (true, BTreeMap::<LaneKey, Offset>::new());
@@ -354,10 +348,6 @@ impl<'a> StreamCopier<'a> {
                 self.copied_events += u64::from(batch.events);
                 self.newest_batch_ms = self.newest_batch_ms.map(|newest| newest.max(batch.hlc.time().0));
                 self.copied_bytes += batch.bytes.len() as u64;
-                if BatchView::new(&batch.bytes).is_ok_and(|view| view.is_transactional()) {
-                    let time_ms = self.last_transaction_ms.entry(batch.lane.origin.region).or_default();
-                    *time_ms = batch.hlc.time().0.max(*time_ms);
-                }
                 self.pack_builder.add_batch(&batch, &self.positions);
                 remove_lane_if_complete(
                     pending_lane_ends,
@@ -446,7 +436,6 @@ impl<'a> StreamCopier<'a> {
             gaps: self.gaps,
             gaps_to_retry: deferred_ranges,
             newest_batch_ms: self.newest_batch_ms,
-            last_transaction_ms: self.last_transaction_ms,
             ..StreamEntry::default()
         })
     }

@@ -188,9 +188,9 @@ pub(crate) fn record_layout(entry: &mut StreamEntry, row: &v1::Stream) {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::RegionId;
-
     use super::*;
+    use crate::manifest::LaneEntry;
+    use crate::pack::LanePosition;
 
     #[test]
     fn only_evidence_of_split_transactions_fails_a_backup() {
@@ -199,8 +199,10 @@ mod tests {
             ("a region with idle transactional ids is down", Some("down".to_owned()), 0, (true, false)),
             ("a forced move during the copy", None, 3, (true, true)),
         ] {
-            let mut entry =
-                StreamEntry { last_transaction_ms: [(RegionId(1), 1)].into(), ..StreamEntry::default() };
+            // One event and its commit marker.
+            let end_position = LanePosition { next_offset: Offset(2), event_count: 1 };
+            let lanes = vec![LaneEntry { lane: Lane::default().into(), end_position, first_offset: None }];
+            let mut entry = StreamEntry { lanes, ..StreamEntry::default() };
             let mut cut = TenantCut {
                 streams: [(entry.id, (StreamCut::default(), 3))].into(),
                 report: CutReport {

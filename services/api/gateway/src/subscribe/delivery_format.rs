@@ -187,20 +187,32 @@ pub(crate) fn skipped_offsets_response(
 /// It has tonic's default user agent and sets no newer field. Later releases always set `max_message_bytes`.
 pub(crate) fn may_ignore_skipped(user_agent: &str, start: &v1::SubscribeStart) -> bool {
     user_agent.starts_with("tonic/")
-        && (start.max_message_bytes, start.stream_id, start.format) == (0, 0, 0)
+        && (start.max_message_bytes, start.stream_id) == (0, 0)
+        && reads_all_batches(start)
+}
+
+/// Whether a reader may be the backup command of release 0.2.0 or 0.3.0, which is a Rust consumer with default options.
+/// Later releases always set `accepts_translated_cursor`.
+pub(crate) fn may_be_unchecked_backup(user_agent: &str, start: &v1::SubscribeStart) -> bool {
+    user_agent.contains("tonic/")
+        && (start.max_message_bytes, start.credit_bytes) == (9 << 20, 8 << 20)
+        && !start.accepts_translated_cursor
+        && reads_all_batches(start)
+}
+
+fn reads_all_batches(start: &v1::SubscribeStart) -> bool {
+    start.format == 0
         && !start.latest_by_key
         && start.not_before_ms.is_none()
         && start.only_partitions.is_empty()
 }
 
-/// Builds a gap for compacted offsets. No other response moves a reader that ignores `Skipped` past them.
-pub(crate) fn compacted_gap_response(
+pub(crate) fn gap_response(
     lane: Lane,
     first_offset: Offset,
     next_offset: Offset,
+    reason: &str,
 ) -> ResponseWithCreditCost {
-    let reason = "log compaction has removed these offsets, and no current value is missing. To skip them silently, \
-     upgrade the client or set max_message_bytes";
     let gap = v1::Gap {
         lane: Some(lane.into()),
         first: first_offset.0,

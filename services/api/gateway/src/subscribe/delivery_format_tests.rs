@@ -337,3 +337,18 @@ fn only_the_first_rust_client_may_ignore_skipped() {
     assert!(!may_ignore_skipped("meridian tonic/0.14.9", &first) && !may_ignore_skipped("grpc-go/1", &first));
     assert!(!may_ignore_skipped("tonic/0.14.9", &v1::SubscribeStart { max_message_bytes: 8 << 20, ..first }));
 }
+
+#[test]
+fn only_default_consumers_of_earlier_rust_clients_may_be_unchecked_backups() {
+    let backup =
+        || v1::SubscribeStart { max_message_bytes: 9 << 20, credit_bytes: 8 << 20, ..Default::default() };
+    for (user_agent, start, expected) in [
+        ("tonic/0.14.9", backup(), true),
+        ("meridian tonic/0.14.9", backup(), true),
+        ("grpc-go/1", backup(), false),
+        ("tonic/0.14.9", v1::SubscribeStart { accepts_translated_cursor: true, ..backup() }, false),
+        ("tonic/0.14.9", v1::SubscribeStart { only_partitions: vec![0], ..backup() }, false),
+    ] {
+        assert_eq!(may_be_unchecked_backup(user_agent, &start), expected, "{user_agent}: {start:?}");
+    }
+}

@@ -3,6 +3,7 @@
 //! those nodes.
 
 mod deliver;
+mod hole_reports;
 mod key_scan;
 mod merge;
 mod order;
@@ -27,6 +28,7 @@ use v1::subscribe_request::Request as RequestKind;
 use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::From;
 
+use self::hole_reports::HoleReports;
 use self::key_scan::KeyIndex;
 use self::merge::KeyOrderMergeState;
 use self::order::OrderState;
@@ -42,7 +44,7 @@ use crate::quorum::{IDLE_TIMEOUT_WITHOUT_QUORUM, no_quorum_error_for};
 use crate::quotas::accounting::charge_for_read;
 use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use crate::subscribe::credits::{CreditSource, request_status_to_api_error};
-use crate::subscribe::delivery_format::{DeliveryFormat, may_ignore_skipped};
+use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::delivery_tracker::DeliveryTracker;
 use crate::subscribe::latest::{advance_to_end_of_order, check_not_converting};
 use crate::subscribe::linger::batching_delay_for_readers;
@@ -210,7 +212,7 @@ async fn spawn_subscription(
         is_cursor_translated,
         reads_deleted_stream: start.deleted,
         is_search,
-        may_ignore_skipped: may_ignore_skipped(gateway.client_software_id(), &start),
+        hole_reports: HoleReports::new(&gateway, stream.id, &start),
         awaits_restore: false,
         knows_of_restore: start.deleted || gateway.catalog().state().restores().source(stream.id).is_some(),
         partition_count_at_assignment: start.assigned_stream_partitions,
@@ -273,7 +275,7 @@ struct Subscription {
     reads_deleted_stream: bool,
     /// Whether [`open_search_subscription`] opened the subscription.
     is_search: bool,
-    may_ignore_skipped: bool,
+    hole_reports: HoleReports,
     /// Whether the subscription has found its stream being restored.
     awaits_restore: bool,
     /// False if the subscription must reopen before it delivers batches from a backup.

@@ -180,6 +180,7 @@ impl Subscription {
         }
         let is_small_read = permit.bytes() <= MAX_COALESCED_READ_BYTES;
         let lacks_tombstones = self.insert_gap_for_purged_tombstones(due_read.lane, &mut batches).await;
+        self.hole_reports.inspect_read(&self.gateway, due_read.lane, due_read.from_offset, &batches).await;
         let first_new_batch = batches.iter().find(|batch| batch.next_offset() > due_read.from_offset);
         let reason =
             if first_new_batch.is_some_and(|batch| batch.transaction_status == TransactionStatus::Unknown) {
@@ -286,8 +287,10 @@ impl Subscription {
             let (batch, first) = match next {
                 BatchSelection::Deliver(batch, first) => (batch, first),
                 BatchSelection::Skipped { first_offset, next_offset } => {
-                    if self.may_ignore_skipped && first_offset < self.gateway.reads().compacted_before(lane) {
-                        let gap = delivery_format::compacted_gap_response(lane, first_offset, next_offset);
+                    if let Some(reason) =
+                        self.hole_reports.gap_reason(&self.gateway, lane, first_offset, next_offset)
+                    {
+                        let gap = delivery_format::gap_response(lane, first_offset, next_offset, reason);
                         self.pack_response(out, gap).await?;
                     } else if self.is_search || !self.format.delivers_individual_events() {
                         self.pack_response(

@@ -15,6 +15,7 @@ use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::hole_reports::purge_offset;
 use super::{CloseReason, Subscription};
 use crate::gateway::Gateway;
 use crate::late_events::resolve_late_batches;
@@ -114,23 +115,11 @@ impl Subscription {
         let Some(KeyIndex { purged_tombstones, initial_purge_generation, .. }) = &mut self.key_index else {
             return false;
         };
-        let (catalog, from) = (self.gateway.catalog(), self.plan.cursor().next(lane.origin, lane.partition));
-        // The hole may come from a node that knows of a later purge than this one.
-        if let Some(due_end) = due_purge_end(&self.gateway, lane)
-            && purged_tombstones.first_needed_hole(lane, from..due_end, batches).is_some()
-            && Box::pin(catalog.read_barrier_failing_on_outage()).await.is_err()
-        {
-            return purged_tombstones.insert_gap(lane, from, due_end, batches);
-        }
-        let catalog = catalog.state();
-        let Some(horizon) = catalog.compaction_horizon(lane.stream) else { return false };
-        horizon.purge_generation > *initial_purge_generation
-            && purged_tombstones.insert_gap(
-                lane,
-                from,
-                horizon.purge_before.next(lane.origin, lane.partition),
-                batches,
-            )
+        let from = self.plan.cursor().next(lane.origin, lane.partition);
+        let purge_before =
+            purge_offset(&self.gateway, purged_tombstones, *initial_purge_generation, lane, from, batches)
+                .await;
+        purged_tombstones.insert_gap(lane, from, purge_before, batches)
     }
 
     /// Runs the pending scan, sending keepalive marks meanwhile.
@@ -170,15 +159,6 @@ impl Subscription {
         }
         Ok(())
     }
-}
-
-/// Returns the offset before which a lane's tombstones have outlived their retention, and await their purge.
-fn due_purge_end(gateway: &Gateway, lane: Lane) -> Option<Offset> {
-    let catalog = gateway.catalog().state();
-    let purge = catalog.compaction_horizon(lane.stream)?.pending_purge.as_ref()?;
-    let age = Duration::from_millis(gateway.clock().now().0.saturating_sub(purge.reached_at.0));
-    (age >= catalog.compaction_policy(lane.stream)?.delete_retention)
-        .then(|| purge.cursor.next(lane.origin, lane.partition))
 }
 
 struct KeyScanner {

@@ -93,6 +93,23 @@ def test_gap_and_offsets_above_2_to_the_53(client, intercept):
     assert next(client.consumer("s", on_gap=gaps.append)).value == b"a" and gaps[0].next == high
 
 
+def test_reconnect_sends_the_initial_purge_generation(client, intercept):
+    generations = []
+
+    def respond(request, forward):
+        generations.append(request.start.initial_purge_generation)
+        response = started()
+        response.started.latest_by_key, response.started.initial_purge_generation = True, 7
+        yield response
+        if len(generations) == 1:
+            raise UnreachableError("the connection broke")
+        yield batch_at(0, b"a")
+
+    intercept(proto.SubscribeRequest, respond)
+    next(client.consumer("s", latest_by_key=True))
+    assert generations[:2] == [0, 7]
+
+
 def test_reconnect_neither_repeats_nor_skips(client, intercept):
     cursors = []
 

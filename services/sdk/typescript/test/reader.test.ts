@@ -6,7 +6,7 @@ import { test } from 'node:test';
 import { create, fromBinary, toBinary } from '@bufbuild/protobuf';
 import { connectWith } from '../src/client.js';
 import { unreachable } from '../src/errors.js';
-import { SubscribeResponseSchema } from '../src/gen/meridian/v1/events_pb.js';
+import { SubscribeRequestSchema, SubscribeResponseSchema } from '../src/gen/meridian/v1/events_pb.js';
 import { SettleRequestSchema } from '../src/gen/meridian/v1/queues_pb.js';
 import { type Gap, type Job, jsonSchema, type MeridianError, RejectJob, RetryJob } from '../src/index.js';
 import type { CallListener } from '../src/net/transport.js';
@@ -33,6 +33,28 @@ test('a consumer reports a gap, and resumes after a broken connection', async (t
     await fill('b', 'c');
   }
   assert.deepEqual([seen, gaps.map(({ first }) => first)], [['a', 'c'], [1n]]);
+});
+
+test('a consumer reconnects with its initial purge generation', async (t) => {
+  const { client, control, fill } = await setUp(t);
+  await fill('a');
+  const generations: bigint[] = [];
+  control.fault = (method, message, listener) => {
+    if (method !== 'Subscribe') return false;
+    const { request } = fromBinary(SubscribeRequestSchema, message);
+    if (request.case !== 'start' || generations.push(request.value.initialPurgeGeneration) > 1) return false;
+    const deliver = listener.onMessage.bind(listener);
+    listener.onMessage = (bytes) => {
+      const first = fromBinary(SubscribeResponseSchema, bytes);
+      if (first.response.case !== 'started') return;
+      first.response.value.initialPurgeGeneration = 7n;
+      deliver(Buffer.from(toBinary(SubscribeResponseSchema, first)));
+      listener.onEnd(unreachable('dropped'));
+    };
+    return false;
+  };
+  await collect(client.consumer('s'), 1);
+  assert.deepEqual(generations, [0n, 7n]);
 });
 
 test('a stream has one partition by default', async (t) => {

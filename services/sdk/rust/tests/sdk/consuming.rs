@@ -224,6 +224,28 @@ async fn latest_by_key_fails_on_node_without_support() {
 }
 
 #[tokio::test]
+async fn reconnect_sends_the_initial_purge_generation() {
+    let server = FakeServer::start(1, PARTITIONS);
+    let started = meridian_wire::v1::SubscribeStarted {
+        stream_id: 1,
+        cursor: Cursor::start(StreamId(1)).to_bytes().into(),
+        latest_by_key: true,
+        initial_purge_generation: 7,
+        ..Default::default()
+    };
+    server.set_faults(Faults { break_after_start: Some(started), ..Faults::default() });
+    let client = client(&[server.endpoint()]);
+    let mut consumer = client.consumer("s", options(StartFrom::Start, 1 << 20)).unwrap().latest_by_key();
+    while server.control.lock().broken_subscriptions.len() < 2 {
+        tokio::time::timeout(Duration::from_millis(50), Box::pin(consumer.next()))
+            .await
+            .expect_err("no item");
+    }
+    let starts = server.control.lock().broken_subscriptions.clone();
+    assert_eq!([0, 1].map(|index| starts[index].initial_purge_generation), [0, 7]);
+}
+
+#[tokio::test]
 async fn retries_damaged_data_until_timeout() {
     let server = FakeServer::start(1, PARTITIONS);
     let expected = store_batches(&server, 60, 0);

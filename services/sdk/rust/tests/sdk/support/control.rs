@@ -35,6 +35,8 @@ pub struct Faults {
     pub never_caught_up: bool,
     /// The number of subscriptions that fail with a damage error after their first batches.
     pub subscriptions_to_damage: u32,
+    /// If set, each subscription breaks after this response.
+    pub break_after_start: Option<v1::SubscribeStarted>,
 }
 
 /// The region's nodes and shard leaders. If there are no leaders, any node accepts any batch.
@@ -84,6 +86,8 @@ pub struct RegionControl {
     pub unanswered_batches: u64,
     /// The number of subscriptions that were started.
     pub subscriptions_started: usize,
+    /// The requests of the subscriptions that [`Faults::break_after_start`] has broken.
+    pub broken_subscriptions: Vec<v1::SubscribeStart>,
     /// The other regions that have every stored event. Call `FakeServer::notify` after changing it.
     pub mirrored_to: Vec<String>,
     /// The region count and the deadline in milliseconds of each `AwaitDurable` call.

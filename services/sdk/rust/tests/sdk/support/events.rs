@@ -204,6 +204,16 @@ impl EventService for Node {
         &self,
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
+        let scripted_start = self.control.lock().faults.break_after_start.clone();
+        if let Some(started) = scripted_start {
+            let first = request.into_inner().message().await?.and_then(|message| message.request);
+            if let Some(v1::subscribe_request::Request::Start(start)) = first {
+                self.control.lock().broken_subscriptions.push(start);
+            }
+            let started = v1::SubscribeResponse { response: Some(Message::Started(started)) };
+            let error = Status::from(ApiError::new(Reason::NotReady, "the node is stopping"));
+            return Ok(Response::new(futures::stream::iter([Ok(started), Err(error)]).boxed()));
+        }
         let responses = self.bus.service().subscribe(request).await?.into_inner();
         self.control.lock().subscriptions_started += 1;
         let (control, mut batches) = (self.control.clone(), 0);

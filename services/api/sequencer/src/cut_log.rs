@@ -1,6 +1,8 @@
 //! Reads, caches and searches an ordered stream's decided cuts. A cut is a point in the stream's order, given as one
 //! offset per lane. These offsets never decrease from one cut to the next, so any position can be found by binary
 //! search.
+//!
+//! A *hole* in an order lane stands for cuts that were lost or compacted. The next cut then orders their offsets too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -9,6 +11,7 @@ use std::time::Duration;
 
 use meridian_order::log::term_containing_cut;
 use meridian_order::{ConsecutiveCuts, Cut};
+use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::other_regions::read_from_other_regions;
 use meridian_reads::reads::ReadRouter;
 use meridian_types::home::StreamHome;
@@ -31,6 +34,8 @@ const FIRST_AVAILABLE_INDEX_TTL: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug)]
 pub(crate) struct CutLogEntry {
     pub index: u64,
+    /// The index at which the hole before this cut starts, or else `index`.
+    pub hole_start: u64,
     pub cut: Arc<Cut>,
     /// When the home stored the cut, by its own clock.
     pub stored_at: Timestamp,
@@ -41,6 +46,36 @@ impl CutLogEntry {
     fn size_bytes(&self) -> usize {
         256 + 8 * self.cut.lane_count()
     }
+}
+
+/// The result of a search for the first cut that meets a condition.
+pub(crate) struct CutSearch {
+    pub window: ConsecutiveCuts,
+    /// The index of the first retained cut that meets the condition, or else of the last decided cut.
+    pub found_index: u64,
+    /// When the home stored that cut.
+    pub stored_at: Timestamp,
+    /// The index of the last retained cut that does not meet the condition, or 0.
+    pub earlier_index: u64,
+}
+
+impl CutSearch {
+    /// Returns the index of the window's preceding cut.
+    pub fn preceding_index(&self) -> u64 {
+        if self.window.first_cut_index > self.found_index { self.found_index } else { self.earlier_index }
+    }
+}
+
+/// What an order lane has in a range of indexes.
+enum Probe {
+    /// The first retained cut.
+    Cut(CutLogEntry),
+    /// No cut, and the range ends in a hole. A shard restore ends the hole of lost cuts with a marker.
+    Hole {
+        start: u64,
+        has_marker: bool,
+    },
+    Deleted,
 }
 
 #[derive(Default)]
@@ -125,7 +160,7 @@ impl CutLog {
     ) -> Result<CutLogEntry, ApiError> {
         let index = count - 1;
         if from < index {
-            self.load(
+            self.probe(
                 home,
                 from.max(count.saturating_sub(CUTS_PER_READ))..count,
                 MAX_CACHE_BYTES / 16,
@@ -136,57 +171,76 @@ impl CutLog {
         let mut entry = self.cache.lock().entries.get(&index).cloned();
         for may_leave_region in [false, true] {
             if entry.is_none() {
-                entry = self.load(home, index..count, 1, may_leave_region).await?;
+                entry = self.load(home, index, may_leave_region).await?;
             }
         }
         entry.ok_or_else(|| self.unavailable_error())
     }
 
-    /// Returns consecutive cuts, starting at the first one for which `is_after` holds, and the time at which the home
-    /// stored that cut. `is_after` must also hold for every later cut, including `last`.
+    /// Finds the first cut for which `is_after` holds. It must also hold for every later cut, including `last`.
     ///
     /// # Errors
     /// A cut cannot be read now.
-    pub async fn find_cut_window(
+    pub async fn search(
         &self,
         home: &StreamHome,
         last: &CutLogEntry,
         is_after: impl Fn(&Cut) -> bool,
-    ) -> Result<(ConsecutiveCuts, Timestamp), ApiError> {
+    ) -> Result<CutSearch, ApiError> {
         let (mut low, mut base, mut first) = (0, Arc::new(Cut::default()), last.clone());
-        let (run_bytes, mut is_first_read) = (last.size_bytes() * CUTS_PER_READ as usize, true);
-        while low < first.index {
-            let mut probe = self.cache.lock().entry_near_middle(low..first.index);
-            if probe.is_none() {
+        // No cut is retained between `high` and `first`.
+        let (mut high, mut follows_deleted_cuts) = (first.hole_start, false);
+        let (run_bytes, mut reads_from_low) = (last.size_bytes() * CUTS_PER_READ as usize, true);
+        while low < high {
+            let cached = self.cache.lock().entry_near_middle(low..high);
+            let (from, probe) = if let Some(entry) = cached {
+                (entry.index, Probe::Cut(entry))
+            } else {
                 // Read sequentially on the first attempt, because most readers continue where their last window of cuts
                 // ended. Also do so if the remaining range is small.
-                let is_run = std::mem::take(&mut is_first_read) || first.index - low <= CUTS_PER_READ;
-                let (from, max_bytes) =
-                    if is_run { (low, run_bytes) } else { (low.midpoint(first.index), 1) };
-                probe = self.load(home, from..first.index, max_bytes, false).await?;
-                let floor = self.cache.lock().first_available_index_and_time;
-                if probe.is_none()
-                    && floor.is_none_or(|(index, since)| {
-                        index < first.index || since.elapsed() > FIRST_AVAILABLE_INDEX_TTL
-                    })
-                {
-                    probe = self.load(home, from..first.index, max_bytes, true).await?;
-                    self.cache.lock().first_available_index_and_time =
-                        probe.is_none().then(|| (first.index, Instant::now()));
-                }
-            }
+                let is_run = std::mem::take(&mut reads_from_low) || high - low <= CUTS_PER_READ;
+                let (from, max_bytes) = if is_run { (low, run_bytes) } else { (low.midpoint(high), 1) };
+                (from, Box::pin(self.probe_all_regions(home, from..high, max_bytes)).await?)
+            };
             match probe {
-                Some(entry) if is_after(&entry.cut) => first = entry,
-                Some(entry) => (low, base) = (entry.index + 1, entry.cut),
-                None => {
-                    return Ok((
-                        self.build_cut_window(first.cut, first.index + 1, Vec::new(), last),
-                        first.stored_at,
-                    ));
+                Probe::Cut(entry) if is_after(&entry.cut) => {
+                    (high, follows_deleted_cuts) = (entry.hole_start, false);
+                    first = entry;
                 }
+                Probe::Cut(entry) => (low, base) = (entry.index + 1, entry.cut),
+                Probe::Hole { start, .. } => high = start,
+                Probe::Deleted => (high, follows_deleted_cuts, reads_from_low) = (from, true, true),
             }
         }
-        Ok((self.build_cut_window(base, first.index, vec![first.cut], last), first.stored_at))
+        let window = if follows_deleted_cuts {
+            self.build_cut_window(first.cut, first.index + 1, Vec::new(), last)
+        } else {
+            self.build_cut_window(base, first.index, vec![first.cut], last)
+        };
+        Ok(CutSearch {
+            window,
+            found_index: first.index,
+            stored_at: first.stored_at,
+            earlier_index: low.saturating_sub(1),
+        })
+    }
+
+    async fn probe_all_regions(
+        &self,
+        home: &StreamHome,
+        indexes: Range<u64>,
+        max_bytes: usize,
+    ) -> Result<Probe, ApiError> {
+        let (mut probe, end) = (self.probe(home, indexes.clone(), max_bytes, false).await?, indexes.end);
+        let floor = self.cache.lock().first_available_index_and_time;
+        if matches!(probe, Probe::Deleted)
+            && floor.is_none_or(|(index, since)| index < end || since.elapsed() > FIRST_AVAILABLE_INDEX_TTL)
+        {
+            probe = self.probe(home, indexes, max_bytes, true).await?;
+            self.cache.lock().first_available_index_and_time =
+                matches!(probe, Probe::Deleted).then(|| (end, Instant::now()));
+        }
+        Ok(probe)
     }
 
     /// Builds a window (a run of consecutive cuts) from `cuts` and the cached cuts that follow them.
@@ -204,15 +258,31 @@ impl CutLog {
         ConsecutiveCuts { preceding_cut, first_cut_index, cuts }
     }
 
-    /// Reads and caches the first retained cuts in `indexes`, and returns the first one. Reads from other regions if
-    /// `may_leave_region` is set, or if the cuts have not been mirrored yet.
+    /// Reads one cut, or its substitute if it was lost.
     pub async fn load(
+        &self,
+        home: &StreamHome,
+        index: u64,
+        may_leave_region: bool,
+    ) -> Result<Option<CutLogEntry>, ApiError> {
+        match self.probe(home, index..index + 1, 1, may_leave_region).await? {
+            Probe::Cut(entry) => Ok(Some(entry)),
+            Probe::Hole { start, has_marker: true } => {
+                Box::pin(self.replace_lost_cut(home, index, start)).await.map(Some)
+            }
+            Probe::Hole { .. } | Probe::Deleted => Ok(None),
+        }
+    }
+
+    /// Reads and caches the first retained cuts in `indexes`. Reads from other regions if `may_leave_region` is set, or
+    /// if the cuts have not been mirrored yet.
+    async fn probe(
         &self,
         home: &StreamHome,
         mut indexes: Range<u64>,
         max_bytes: usize,
         may_leave_region: bool,
-    ) -> Result<Option<CutLogEntry>, ApiError> {
+    ) -> Result<Probe, ApiError> {
         while !indexes.is_empty() {
             let term = term_containing_cut(home, indexes.start);
             debug_assert!(term.stream_start.0 <= indexes.start, "cut indexes are contiguous across terms");
@@ -227,37 +297,40 @@ impl CutLog {
                     is_awaited && self.read_router.catalog().state().origin_has_ended(term.origin)
                 }) {
                     let surviving_count = term.stream_offset(remote_end.max(end)).0;
-                    return Box::pin(self.replace_lost_cut(home, indexes.start, surviving_count))
-                        .await
-                        .map(Some);
+                    let entry = Box::pin(self.replace_lost_cut(home, indexes.start, surviving_count)).await?;
+                    self.cache.lock().insert(entry.clone());
+                    return Ok(Probe::Cut(entry));
                 }
                 batches = remote.batches;
             }
-            // A shard restore puts a hole and a marker in the place of the lost cuts of finished terms.
-            if let Some(marker) = batches.first()
-                && marker.is_marker_or_aborted()
-                && marker.previous_end() <= from
-            {
-                let surviving_count = term.stream_offset(marker.previous_end()).0;
-                return Box::pin(self.replace_lost_cut(home, indexes.start, surviving_count)).await.map(Some);
-            }
-            batches.retain(|batch| !batch.is_marker_or_aborted());
             let (mut first, before) = (None, term.lane_offset(Offset(indexes.end)));
-            for batch in batches.iter().filter(|batch| batch.event_count > 0 && batch.base_offset < before) {
-                let (index, stored_at) = (term.stream_offset(batch.base_offset).0, Hlc(batch.hlc).time());
-                let mut entry =
-                    CutLogEntry { index, cut: parse_order_record(lane, batch)?.lane_end_offsets, stored_at };
-                debug_assert!(index < indexes.end, "later cuts may be undecided, so they are never cached");
-                self.cache_with_holes(&mut entry);
-                first = first.or(Some(entry));
+            for batch in batches.iter().filter(|batch| batch.event_count > 0) {
+                let [hole_start, index, next_index] =
+                    [batch.previous_end(), batch.base_offset, batch.next_offset()]
+                        .map(|offset| term.stream_offset(offset).0);
+                let has_marker = batch.is_marker_or_aborted();
+                if !has_marker && batch.base_offset < before {
+                    debug_assert!(
+                        index < indexes.end,
+                        "later cuts may be undecided, so they are never cached"
+                    );
+                    let cut = parse_order_record(lane, batch)?.lane_end_offsets;
+                    let mut entry = CutLogEntry { index, hole_start, cut, stored_at: Hlc(batch.hlc).time() };
+                    self.cache_with_holes(&mut entry);
+                    first = first.or(Some(Probe::Cut(entry)));
+                } else if (hole_start..next_index).contains(&(indexes.end - 1)) {
+                    first = first.or(Some(Probe::Hole { start: hole_start, has_marker }));
+                }
             }
-            match first {
-                None if is_awaited => return Err(self.unavailable_error()),
-                None => indexes.start = term.stream_offset(before).0,
-                first => return Ok(first),
+            if let Some(probe) = first {
+                return Ok(probe);
+            } else if is_awaited && batches.first().is_none_or(|batch| batch.previous_end() > from) {
+                return Err(self.unavailable_error());
             }
+            let read_end = batches.last().map(LaneBatch::next_offset).filter(|end| *end > from);
+            indexes.start = term.stream_offset(read_end.unwrap_or(before)).0;
         }
-        Ok(None)
+        Ok(Probe::Deleted)
     }
 
     /// Returns a substitute for a cut that was lost when the stream's only voter was lost. The substitute repeats the
@@ -268,12 +341,12 @@ impl CutLog {
         index: u64,
         surviving_count: u64,
     ) -> Result<CutLogEntry, ApiError> {
-        let entry = match surviving_count {
-            0 => CutLogEntry { index, cut: Arc::default(), stored_at: Timestamp(0) },
-            count => CutLogEntry { index, ..self.last_decided_entry(home, count, count).await? },
-        };
-        self.cache.lock().insert(entry.clone());
-        Ok(entry)
+        Ok(match surviving_count {
+            0 => CutLogEntry { index, hole_start: index, cut: Arc::default(), stored_at: Timestamp(0) },
+            count => {
+                CutLogEntry { index, hole_start: index, ..self.last_decided_entry(home, count, count).await? }
+            }
+        })
     }
 
     fn unavailable_error(&self) -> ApiError {

@@ -23,7 +23,7 @@ mod writer;
 pub use home_order::{HomeOrder, OffsetBounds};
 pub use ordered_stream::OrderedStream;
 pub use ranks::{Ranker, stage_of};
-pub use retention::run_order_retention;
+pub use retention::{RecordPrefix, run_order_retention};
 pub use sequencer::Sequencer;
 pub use state::DecidedOrder;
 pub use stream_order::StreamOrder;

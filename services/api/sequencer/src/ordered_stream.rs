@@ -15,6 +15,7 @@ use meridian_wire::{ApiError, Reason};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::cut_log::CutSearch;
 use crate::state::{DecidedOrder, OrderedStreamState};
 
 /// If this region lacks events that are already ordered, how long their lane must make no progress before they are read
@@ -113,31 +114,29 @@ impl OrderedStream {
         decided: &DecidedOrder,
         is_after: impl Fn(&Cut) -> bool,
     ) -> Result<ConsecutiveCuts, ApiError> {
-        Ok(self.cut_window_with_stored_time(decided, is_after).await?.0)
+        Ok(self.search_cuts(decided, is_after).await?.window)
     }
 
-    /// Like [`OrderedStream::cut_window`], but also returns when the window's first cut was stored. For an empty window,
-    /// returns when the last decided cut was stored.
-    pub(crate) async fn cut_window_with_stored_time(
+    /// Like [`OrderedStream::cut_window`], but also returns where and when the cuts were stored.
+    pub(crate) async fn search_cuts(
         &self,
         decided: &DecidedOrder,
         is_after: impl Fn(&Cut) -> bool,
-    ) -> Result<(ConsecutiveCuts, Timestamp), ApiError> {
+    ) -> Result<CutSearch, ApiError> {
         match &decided.last_cut_entry {
             Some(last) if is_after(&last.cut) => {
-                Box::pin(self.state.cut_log.find_cut_window(&decided.home, last, is_after)).await
+                Box::pin(self.state.cut_log.search(&decided.home, last, is_after)).await
             }
             last => {
                 let (first_cut_index, stored_at) =
                     last.as_ref().map_or((0, Timestamp(0)), |last| (last.index + 1, last.stored_at));
-                Ok((
-                    ConsecutiveCuts {
-                        preceding_cut: decided.end_cut.clone(),
-                        first_cut_index,
-                        cuts: Vec::new(),
-                    },
-                    stored_at,
-                ))
+                let window = ConsecutiveCuts {
+                    preceding_cut: decided.end_cut.clone(),
+                    first_cut_index,
+                    cuts: Vec::new(),
+                };
+                let last_index = first_cut_index.saturating_sub(1);
+                Ok(CutSearch { window, found_index: last_index, stored_at, earlier_index: last_index })
             }
         }
     }
@@ -199,9 +198,8 @@ impl OrderedStream {
             let Some(last_deleted) = lane_start.min(ordered_end).0.checked_sub(1).map(Offset) else {
                 continue;
             };
-            let (window, ordered_at) = self
-                .cut_window_with_stored_time(&decided, |cut| cut.get(origin, partition) > last_deleted)
-                .await?;
+            let CutSearch { window, stored_at: ordered_at, .. } =
+                self.search_cuts(&decided, |cut| cut.get(origin, partition) > last_deleted).await?;
             let age = Duration::from_millis(reads.clock().now().0.saturating_sub(ordered_at.0));
             let has_expired =
                 policy.max_age.is_some_and(|max_age| age + MAX_ORDERING_DELAY.min(max_age / 10) >= max_age);

@@ -2,6 +2,7 @@
 //! region has deleted the events that the record orders.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
@@ -10,9 +11,10 @@ use meridian_order::log::lane_offset_of_next_cut;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::residency::stores_stream;
-use meridian_types::{Offset, RegionId, StreamId};
+use meridian_types::{Lane, Offset, RegionId, StreamId, Timestamp};
 use meridian_wire::ApiError;
 
+use crate::ordered_stream::OrderedStream;
 use crate::records::order_lane;
 use crate::sequencer::Sequencer;
 
@@ -61,50 +63,78 @@ async fn expire_order_records(
     row: &StreamRow,
     deleted_counts: &mut [u64; 2],
 ) -> Result<(), ApiError> {
-    let reads = &sequencer.read_router;
-    let extents = reads.lane_extents(row.id, reads.shards_of_stream(row), None).await?;
-    if !reads.catalog().state().tiers().is_empty() {
-        // The extents may lack events that another region has evicted, so the catalog must have their uploads.
-        reads.catalog().read_barrier(SHARD_QUERY_TIMEOUT).await?;
-    }
-    let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
-    let starts: Cut = extents
-        .iter()
-        .map(|extent| {
-            (extent.lane.origin, extent.lane.partition, first_needed_offset(&catalog, region, extent))
-        })
-        .collect();
+    let starts = sequencer.first_needed_offsets(row).await?;
     let has_changed = starts.event_count() != deleted_counts[0];
     let Some(order) = has_changed.then(|| sequencer.ordered_stream(row.id)).flatten() else { return Ok(()) };
-    let decided = order.decided_order().await?;
-    // A frozen order is known before the order lanes have been read.
-    let _ = tokio::time::timeout(SHARD_QUERY_TIMEOUT, order.wait_for_cut(|_| true)).await;
-    let (window, stored_at) =
-        order.cut_window_with_stored_time(&decided, |cut| !starts.has_reached(cut)).await?;
-    // Also keep the preceding cut, because it marks where the first retained cut's events start.
-    let mut first_needed = window.first_cut_index.saturating_sub(1);
-    if reads.catalog().state().restores().last_shard_restore() > 0 {
-        // That cut may be lost, and repeat an earlier one.
-        let original = order.cut_window(&decided, |cut| cut.has_reached(&window.preceding_cut)).await?;
-        first_needed = first_needed.min(original.first_cut_index.saturating_sub(1));
-    }
-    let (_, home) = order.state.stream_row_and_home()?;
-    // Skip a region whose last order record is newer than this node's catalog. That region may have become the home, so
-    // records that look like votes may be cuts that are still needed.
-    for (origin, last) in
-        order.last_order_records().into_iter().filter(|(_, last)| last.record.home_revision <= home.revision)
-    {
-        let last_offset = Offset(last.lane_end.0 - 1);
-        let needed_from = lane_offset_of_next_cut(&home, origin, first_needed)
-            .map_or(last_offset, |first| first.min(last_offset));
+    let expired = order.records_before(|cut| !starts.has_reached(cut)).await?;
+    let reader = sequencer.read_router.shard_host().reader();
+    for (lane, end) in expired.ends {
         // Keep votes for as long as the cuts stored at the same time. Deleting them earlier would only fragment the
         // volume.
-        reads.shard_host().reader().retention_holds().set_order_lane_trim_limit(
-            order_lane(row.id, origin),
-            needed_from,
-            stored_at,
-        );
+        reader.retention_holds().set_order_lane_trim_limit(lane, end, expired.next_cut_stored_at);
     }
     *deleted_counts = [deleted_counts[1], starts.event_count()];
     Ok(())
+}
+
+/// The order records that neither the protocol nor a reader of the events after `cut` needs.
+pub struct RecordPrefix {
+    /// The offset of each order lane's first record that is still needed. That is at most its last record.
+    pub ends: BTreeMap<Lane, Offset>,
+    pub cut: Arc<Cut>,
+    pub next_cut_stored_at: Timestamp,
+}
+
+impl Sequencer {
+    /// Returns each lane's first offset whose order this region still needs.
+    ///
+    /// # Errors
+    /// A shard or the catalog is unreachable.
+    pub async fn first_needed_offsets(&self, row: &StreamRow) -> Result<Cut, ApiError> {
+        let reads = &self.read_router;
+        let extents = reads.lane_extents(row.id, reads.shards_of_stream(row), None).await?;
+        if !reads.catalog().state().tiers().is_empty() {
+            // The extents may lack events that another region has evicted, so the catalog must have their uploads.
+            reads.catalog().read_barrier(SHARD_QUERY_TIMEOUT).await?;
+        }
+        let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
+        let starts = extents.iter().map(|extent| {
+            (extent.lane.origin, extent.lane.partition, first_needed_offset(&catalog, region, extent))
+        });
+        Ok(starts.collect())
+    }
+}
+
+impl OrderedStream {
+    /// Returns the records before the last decided cut for which `is_after` does not hold. That cut is still needed,
+    /// because it marks where the next cut's events start.
+    ///
+    /// # Errors
+    /// The order cannot be read now.
+    pub async fn records_before(&self, is_after: impl Fn(&Cut) -> bool) -> Result<RecordPrefix, ApiError> {
+        let decided = self.decided_order().await?;
+        // A frozen order is known before the order lanes have been read.
+        let _ = tokio::time::timeout(SHARD_QUERY_TIMEOUT, self.wait_for_cut(|_| true)).await;
+        let search = self.search_cuts(&decided, is_after).await?;
+        let (mut first_needed, cut) = (search.preceding_index(), search.window.preceding_cut);
+        if self.state.read_router.catalog().state().restores().last_shard_restore() > 0 {
+            // That cut may be lost, and repeat an earlier one.
+            let original = self.search_cuts(&decided, |other| other.has_reached(&cut)).await?;
+            first_needed = first_needed.min(original.preceding_index());
+        }
+        let (_, home) = self.state.stream_row_and_home()?;
+        // Skip a region whose last order record is newer than this node's catalog. That region may have become the home,
+        // so records that look like votes may be cuts that are still needed.
+        let records = self.last_order_records().into_iter();
+        let ends =
+            records.filter(|(_, last)| last.record.home_revision <= home.revision).map(|(origin, last)| {
+                let last_offset = Offset(last.lane_end.0 - 1);
+                let next_cut = lane_offset_of_next_cut(&home, origin, first_needed);
+                (
+                    order_lane(self.state.stream, origin),
+                    next_cut.map_or(last_offset, |next| next.min(last_offset)),
+                )
+            });
+        Ok(RecordPrefix { ends: ends.collect(), cut, next_cut_stored_at: search.stored_at })
+    }
 }

@@ -123,7 +123,7 @@ impl Sequencer {
         let Some(home) = home else { return Ok(None) };
         let Some(index) = index_of_next_cut(&home, lane.origin, offset) else { return Ok(None) };
         let cut_log = CutLog::new(self.read_router.clone(), lane.stream);
-        let entry = Box::pin(cut_log.load(&home, index.saturating_sub(1)..index, 1, false)).await?;
+        let entry = if index > 0 { Box::pin(cut_log.load(&home, index - 1, false)).await? } else { None };
         Ok(Some(
             entry.map_or_else(|| Cursor::start(lane.stream), |entry| cut_to_cursor(lane.stream, &entry.cut)),
         ))

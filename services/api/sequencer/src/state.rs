@@ -39,7 +39,12 @@ impl DecidedOrder {
         let last_cut_entry = cut_count_in_finished_terms(&home_of_cuts)
             .checked_sub(1)
             .zip(home.segments.first())
-            .map(|(index, segment)| CutLogEntry { index, cut: end_cut.clone(), stored_at: segment.ended_at });
+            .map(|(index, segment)| CutLogEntry {
+                index,
+                hole_start: index,
+                cut: end_cut.clone(),
+                stored_at: segment.ended_at,
+            });
         Self { end_cut, last_cut_entry, home: home_of_cuts }
     }
 }

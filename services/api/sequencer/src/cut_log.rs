@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use crate::lost_cuts::add_repair_holes;
 use crate::records::{order_lane, parse_order_record, read_order_lane};
+use crate::tiered_cuts::{first_untiered_index, is_needed_from_bucket};
 
 /// Maximum number of consecutive cuts that one lookup returns, or that one sequential read loads.
 pub(crate) const CUTS_PER_READ: u64 = 64;
@@ -160,6 +161,7 @@ impl CutLog {
     ) -> Result<CutLogEntry, ApiError> {
         let index = count - 1;
         if from < index {
+            let from = from.max(first_untiered_index(&self.read_router, self.stream, home));
             self.probe(
                 home,
                 from.max(count.saturating_sub(CUTS_PER_READ))..count,
@@ -196,10 +198,16 @@ impl CutLog {
             let (from, probe) = if let Some(entry) = cached {
                 (entry.index, Probe::Cut(entry))
             } else {
-                // Read sequentially on the first attempt, because most readers continue where their last window of cuts
-                // ended. Also do so if the remaining range is small.
-                let is_run = std::mem::take(&mut reads_from_low) || high - low <= CUTS_PER_READ;
-                let (from, max_bytes) = if is_run { (low, run_bytes) } else { (low.midpoint(high), 1) };
+                let untiered = first_untiered_index(&self.read_router, self.stream, home);
+                let (from, max_bytes) = if (low + 1..high).contains(&untiered) {
+                    // A search for a later cut must not depend on the bucket.
+                    (untiered, 1)
+                } else if std::mem::take(&mut reads_from_low) || high - low <= CUTS_PER_READ {
+                    // Most readers continue where their last window of cuts ended.
+                    (low, run_bytes)
+                } else {
+                    (low.midpoint(high), 1)
+                };
                 (from, Box::pin(self.probe_all_regions(home, from..high, max_bytes)).await?)
             };
             match probe {
@@ -213,6 +221,11 @@ impl CutLog {
             }
         }
         let window = if follows_deleted_cuts {
+            if is_needed_from_bucket(&self.read_router, self.stream, home, first.hole_start - 1, &first.cut) {
+                // The region that has the cut was slow or unreachable, which must not cause a gap.
+                self.cache.lock().first_available_index_and_time = None;
+                return Err(self.unavailable_error());
+            }
             self.build_cut_window(first.cut, first.index + 1, Vec::new(), last)
         } else {
             self.build_cut_window(base, first.index, vec![first.cut], last)

@@ -17,6 +17,7 @@ mod sequencer;
 mod stall;
 mod state;
 mod stream_order;
+mod tiered_cuts;
 mod watcher;
 mod writer;
 

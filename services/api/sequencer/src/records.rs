@@ -20,7 +20,7 @@ pub(crate) const fn order_lane(stream: StreamId, origin: Origin) -> Lane {
     Lane { stream, partition: ORDER_PARTITION, origin }
 }
 
-/// Like [`read_lane_in_region`], but asks other regions for records that a fill has copied into a failing bucket.
+/// Like [`read_lane_in_region`], but asks other regions for records that are in a failing bucket.
 pub(crate) async fn read_order_lane(
     reads: &ReadRouter,
     lane: Lane,

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::context::{Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
-use crate::order_lanes::is_order_lane;
+use crate::order_lanes::{OrderExpiry, is_order_lane};
 use crate::pieces::longest_prefix;
 use crate::plan::retention::{ExceededLimits, apply_hold, first_offset_needed_elsewhere};
 
@@ -33,10 +33,21 @@ pub(crate) struct Expiry {
     /// The inputs of the last pass. Repeating it would remove nothing.
     applied: BTreeMap<Lane, LaneExpiry>,
     applied_at: Option<Instant>,
+    order_records: OrderExpiry,
 }
 
 impl Expiry {
     pub async fn run(&mut self, context: &TierContext, stream: StreamId) -> Result<Progress, TierError> {
+        let progress = Box::pin(self.expire_events(context, stream)).await?;
+        Box::pin(self.order_records.run(context, stream)).await?;
+        Ok(progress)
+    }
+
+    async fn expire_events(
+        &mut self,
+        context: &TierContext,
+        stream: StreamId,
+    ) -> Result<Progress, TierError> {
         let (catalog, region) = (context.catalog(), context.region());
         let Some(row) = catalog.tiers().get(stream, region).filter(|row| row.has_segments()) else {
             return Ok(Progress::Done);

@@ -16,7 +16,7 @@ use crate::context::{Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
 use crate::history::find_skipped_divergence;
-use crate::order_lanes::{is_order_lane, order_lanes_to_heal};
+use crate::order_lanes::{is_order_lane, order_lanes_to_heal, reset_order_expiry};
 use crate::plan::ranges::{first_stored_offset, possible_gaps, ranges_of};
 use crate::plan::retention::{age_cutoff, skipped_before};
 use crate::sources::{LaneSource, Lookup, Sources};
@@ -115,6 +115,9 @@ impl Healer {
     ) -> Result<Progress, TierError> {
         let (unfinished, inputs) = (self.pass.take(), PassInputs::read(context, stream));
         let mut edit = TierEdit::open(context, stream).await?;
+        if is_fill && reset_order_expiry(&mut edit) {
+            return edit.commit_if_changed().await.map(|()| Progress::Unfinished);
+        }
         let mut pass = match unfinished {
             Some(pass) => pass,
             None => {

@@ -13,6 +13,7 @@ use meridian_types::{Lane, Offset};
 use crate::context::TierContext;
 use crate::edit::TierEdit;
 use crate::error::TierError;
+use crate::order_lanes::is_order_lane;
 use crate::pieces::longest_prefix;
 use crate::sources::LaneSource;
 
@@ -101,7 +102,11 @@ async fn find_divergence(
             end = batch.previous_end();
             // Only a mirror repair starts an era over tiered events without reporting a loss. It has republished them.
             let starts_era = batch.base_offset.era() > Offset(tier.end.0 - 1).era();
-            if starts_era && !reports_loss(&batch) && tier.end > source.reads.compacted_before(source.lane) {
+            // The order continues without the cuts that a shard restore has replaced with a filler.
+            let replaces_cuts = is_order_lane(lane) && batch.is_filler() && batch.hlc > tier.last_hlc.0;
+            if replaces_cuts
+                || (starts_era && !reports_loss(&batch) && tier.end > reads.compacted_before(lane))
+            {
                 divergence = Some(end);
             }
         } else if batch.hlc > tier.last_hlc.0 {

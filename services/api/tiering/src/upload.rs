@@ -17,6 +17,7 @@ use crate::context::{BYTES_PER_READ, Progress, TierContext};
 use crate::edit::TierEdit;
 use crate::error::TierError;
 use crate::history::{reports_loss, truncate_if_diverged};
+use crate::order_lanes::OrderUploadLimits;
 use crate::plan::ranges::advance_end;
 use crate::plan::schedule::UploadLimits;
 use crate::sources::LaneSource;
@@ -34,6 +35,7 @@ pub(crate) struct Uploader {
     compared_ends: BTreeMap<Lane, Offset>,
     /// The error of a lane that was skipped. It is reported once the other lanes are uploaded.
     lane_failure: Option<TierError>,
+    order_limits: OrderUploadLimits,
 }
 
 impl Uploader {
@@ -64,6 +66,9 @@ impl Uploader {
                     Box::pin(LaneSource::in_region(context, extent.lane).final_end(stable_end)).await?;
             }
             extents.insert(extent.lane, extent);
+        }
+        if let Err(error) = Box::pin(self.order_limits.add_extents(context, stream, &mut extents)).await {
+            self.lane_failure = Some(error.into());
         }
         self.plan(context, stream, &extents);
         if !self.targets.is_empty() {

@@ -366,7 +366,8 @@ impl VolumeCleaner {
         }
         for (lane, new_start) in evictions {
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
-            report.evicted_events += trim_result.removed_events;
+            report.evicted_events +=
+                if lane.partition == ORDER_PARTITION { 0 } else { trim_result.removed_events };
             report.evicted_bytes += trim_result.removed_bytes;
             live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
         }

@@ -238,7 +238,8 @@ impl DiskPressureHandler {
             chunks.clear();
         }
         for chunk in &chunks {
-            events += trim_lane_before(&self.reader, chunk.lane, chunk.end_offset, now)?.removed_events;
+            let trimmed = trim_lane_before(&self.reader, chunk.lane, chunk.end_offset, now)?;
+            events += if chunk.lane.partition == ORDER_PARTITION { 0 } else { trimmed.removed_events };
         }
         Ok((chunks, events))
     }
@@ -260,7 +261,9 @@ impl DiskPressureHandler {
         }
         let mut deletable_bytes = 0;
         let mut lanes = self.lanes_by_age(oldest_event_cache, |retention, lane, state| {
-            if retention.max_age.is_none() && retention.max_retained_bytes.is_none() {
+            if lane.partition == ORDER_PARTITION
+                || (retention.max_age.is_none() && retention.max_retained_bytes.is_none())
+            {
                 return Ok(None);
             }
             deletable_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
@@ -300,9 +303,7 @@ impl DiskPressureHandler {
         mut removable_end: impl FnMut(&LaneRetention, Lane, &LaneState) -> Result<Option<Offset>, IndexError>,
     ) -> Result<LanesByAgeHeap, IndexError> {
         let (mut heap, mut lanes) = (LanesByAgeHeap::new(), self.reader.index().all_lanes()?);
-        lanes.retain(|(lane, state)| {
-            state.start_offset < state.end_offset && lane.partition != ORDER_PARTITION
-        });
+        lanes.retain(|(_, state)| state.start_offset < state.end_offset);
         for stream_lanes in lanes.chunk_by(|(lane, _), (next, _)| lane.stream == next.stream) {
             let Some(retention) = (self.retention_lookup)(stream_lanes[0].0.stream) else { continue };
             for (lane, state) in stream_lanes {

@@ -46,6 +46,12 @@ pub fn index_of_next_cut(home: &StreamHome, origin: Origin, offset: Offset) -> O
     term_spans(home).find(has_later_cuts).map(|term| term.stream_offset(offset).0)
 }
 
+/// Returns the index after the last cut that precedes `end_of` its origin's order lane, or 0 if there is none.
+pub fn index_after_prefixes(home: &StreamHome, end_of: impl Fn(Origin) -> Offset) -> u64 {
+    let terms = term_spans(home).filter(|term| term.lane_start < end_of(term.origin).min(term.lane_end));
+    terms.last().map_or(0, |term| term.stream_offset(end_of(term.origin)).0)
+}
+
 /// Finds the first cut that `origin` wrote with an index of at least `index`, and returns its offset in that origin's
 /// order lane.
 pub fn lane_offset_of_next_cut(home: &StreamHome, origin: Origin, index: u64) -> Option<Offset> {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use meridian_metadata::catalog::Catalog;
 use meridian_mirror::{DurableMark, DurableMarks};
 use meridian_shard::LaneEviction;
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Hlc, Lane, LeaderEpoch, NodeId, Offset, Origin, ShardId, StreamId};
 
@@ -53,14 +54,16 @@ impl EvictionLimits {
         let mut max_seqs = BTreeMap::new();
         for (&lane, summary) in &tier.lanes {
             let Some(shard) = catalog.shard_of(lane) else { continue };
-            let max_seq = *max_seqs.entry(shard).or_insert_with(|| {
+            // An order lane has no eras, so a repaired mirror notices that its tier is replaced only from the records.
+            let waits_for_all = lane.partition == ORDER_PARTITION && shard.origin == self.local_origin;
+            let max_seq = *max_seqs.entry((shard, waits_for_all)).or_insert_with(|| {
                 let marks = if shard.origin == self.local_origin {
                     &self.reported_marks
                 } else {
                     &self.surveyed_marks
                 };
                 min_mirrored_seq_in(catalog, shard, &marks.marks_for_shard(shard), |other| {
-                    catalog.tiers().store_id(other).is_none()
+                    waits_for_all || catalog.tiers().store_id(other).is_none()
                 })
             });
             let uploaded = tiered_or_expired_ranges(catalog, lane, region);

@@ -10,6 +10,7 @@ use meridian_region::Gap;
 use meridian_region::tier_coverage::{
     intersect_ranges, subtract_ranges, tiered_or_expired_ranges, tiered_ranges,
 };
+use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, NodeId, Offset, RegionId, ShardId, TenantId, counted};
 use meridian_wire::v1;
 
@@ -40,7 +41,14 @@ impl TierGaps {
             .chain(in_bucket)
             .flatten()
             .cloned();
-        subtract_ranges(gaps, &tiered_or_expired_ranges(catalog, lane, region))
+        // No gap is recorded for the order records that a new region skips.
+        let needs_prefix = lane.partition == ORDER_PARTITION
+            && catalog.region(region).is_some_and(|row| row.history_start().is_none());
+        let tier = catalog.tiers().lane(lane, region).filter(|_| needs_prefix);
+        subtract_ranges(
+            gaps.chain(tier.map(|tier| Offset::ZERO..tier.start)),
+            &tiered_or_expired_ranges(catalog, lane, region),
+        )
     }
 
     /// Checks that the remaining regions have the tiered events of `region` in the shards that `is_included` selects.

@@ -9,6 +9,7 @@ use meridian_types::StreamId;
 use tokio::time::{Instant, sleep};
 
 use crate::key_table::KeyTableBudget;
+use crate::order_records::compact_order_lanes;
 use crate::pass::compact_stream;
 
 const HORIZON_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -80,7 +81,11 @@ async fn compact_if_due(
     if !has_new_work && last.next_attempt_at.is_some_and(|due_at| started_at < due_at) {
         return;
     }
-    let delay = match compact_stream(gateway, key_table, horizon).await {
+    let mut result = compact_stream(gateway, key_table, horizon).await;
+    if result.is_ok() && horizon.generation != last.generation {
+        result = Box::pin(compact_order_lanes(gateway, horizon)).await;
+    }
+    let delay = match result {
         Ok(()) => {
             (last.generation, last.consecutive_failures) = (horizon.generation, 0);
             recheck_interval

@@ -6,6 +6,7 @@ mod compactor;
 mod horizon;
 mod key_table;
 mod lane_scan;
+mod order_records;
 mod pass;
 mod pass_error;
 mod quarantined_tail;

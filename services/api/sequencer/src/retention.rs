@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_order::Cut;
-use meridian_order::log::lane_offset_of_next_cut;
+use meridian_order::log::{lane_offset_of_next_cut, term_containing_cut};
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gather::SHARD_QUERY_TIMEOUT;
 use meridian_reads::residency::stores_stream;
@@ -106,6 +106,28 @@ impl Sequencer {
 }
 
 impl OrderedStream {
+    /// Returns the positions of the two records that determine an event's stream offset: its cut and the preceding one.
+    /// Also returns that cut's offset in `lane`, which is at most `offset` if the event is not ordered yet.
+    ///
+    /// # Errors
+    /// The order cannot be read now.
+    pub async fn records_of_event(
+        &self,
+        lane: Lane,
+        offset: Offset,
+    ) -> Result<([(Lane, Offset); 2], Offset), ApiError> {
+        let (decided, end_in) =
+            (self.decided_order().await?, |cut: &Cut| cut.get(lane.origin, lane.partition));
+        let search = self.search_cuts(&decided, |cut| end_in(cut) > offset).await?;
+        let records = [search.earlier_index, search.found_index].map(|index| {
+            let term = term_containing_cut(&decided.home, index);
+            (order_lane(lane.stream, term.origin), term.lane_offset(Offset(index)))
+        });
+        let window = &search.window;
+        let found = window.cuts.first().filter(|_| window.first_cut_index == search.found_index);
+        Ok((records, end_in(found.unwrap_or(&window.preceding_cut).as_ref())))
+    }
+
     /// Returns the records before the last decided cut for which `is_after` does not hold. That cut is still needed,
     /// because it marks where the next cut's events start.
     ///

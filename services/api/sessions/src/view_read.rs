@@ -283,6 +283,10 @@ impl ViewRead {
                     unread.push_front(batch);
                     break;
                 }
+                if !self.compacted_ranges.is_empty() && offset_after(&header) <= next {
+                    // The cuts around this filler were compacted during the read. It must not take a survivor's offset.
+                    continue;
+                }
                 next = offset_after(&header);
                 (event_count, bytes) = (event_count + next.0 - base_offset.0, bytes + batch.len());
                 self.extend_bounds(view, span.stream_offset(next));

@@ -39,6 +39,7 @@ mod link_settings;
 mod memory_limit;
 mod metering;
 mod mirror_retention;
+mod order_records;
 mod ordered;
 mod overview;
 mod partition_barriers;

@@ -28,12 +28,12 @@ const EARLIEST: i64 = -2;
 const EARLIEST_LOCAL: i64 = -4;
 const LATEST_TIERED: i64 = -5;
 
-fn bucket_dir(config: &NodeConfig) -> PathBuf {
+pub fn bucket_dir(config: &NodeConfig) -> PathBuf {
     config.file.parent().unwrap().with_extension("bucket")
 }
 
 /// Gives every region except ap a bucket.
-fn enable_tiering(config: &mut NodeConfig) {
+pub fn enable_tiering(config: &mut NodeConfig) {
     enable_fast_retention(config);
     add_kafka_listener(config);
     if config.node.region.to_string() != "ap" {

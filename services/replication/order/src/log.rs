@@ -93,5 +93,8 @@ mod tests {
             [Some(Offset(1)), Some(Offset(9))]
         );
         assert_eq!([0, 5].map(|index| lane_offset_of_next_cut(&home, EU, index)), [Some(Offset(5)), None]);
+        let after =
+            |(us, eu)| index_after_prefixes(&home, |origin| Offset(if origin == US { us } else { eu }));
+        assert_eq!([(0, 5), (2, 5), (9, 6), (10, 0)].map(after), [0, 2, 4, 6]);
     }
 }

@@ -192,7 +192,7 @@ fn uncovered_offsets_and_their_markers_stay() {
 #[test]
 fn full_table_needs_few_scans() {
     let (key_count, mut scan_count) = (20_000_000_u64 / 2048, 0);
-    let table_bytes = (160 << 20) / 2048;
+    let table_bytes = (120 << 20) / 2048;
     let mut selector = Selector::new(vec![lane_horizon(0, 2 * key_count, 0)], false, table_bytes);
     while selector.next_scan().is_some() {
         for offset in (0..2 * key_count).map(Offset) {
@@ -205,8 +205,8 @@ fn full_table_needs_few_scans() {
         selector.finish_scan();
         scan_count += 1;
     }
-    // A scan ends with 1,568 to 1,792 keys, depending on their random hashes.
-    assert!((6..=7).contains(&scan_count), "{scan_count} scans");
+    // A scan ends with 1,120 to 1,280 keys, depending on their random hashes.
+    assert!((8..=9).contains(&scan_count), "{scan_count} scans");
     assert!(selector.into_selection().lanes[0].survivors.iter().eq(key_count..2 * key_count));
 }
 

@@ -40,7 +40,7 @@ impl Default for NonConfigurableLimits {
         Self {
             gateway_memory_limits: InternalMemoryLimits::DEFAULT,
             max_cached_producers: DEFAULT_MAX_CACHED_PRODUCERS,
-            key_table_bytes: 160 << 20,
+            key_table_bytes: 120 << 20,
         }
     }
 }

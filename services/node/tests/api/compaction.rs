@@ -532,3 +532,24 @@ async fn earlier_backup_command_gets_a_gap_only_if_it_resumes_before_a_purge() {
     table.wait_for("3:c1 5:d1").await;
     assert_eq!(read_as_earlier_backup(&node, full_end).await.0, "d1");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_rust_client_gets_a_batch_or_a_gap_for_every_offset() {
+    simulate!();
+    let node = TestNode::start_with(enable_fast_retention).await;
+    let table = table(&node);
+    table.create(compacted()).await;
+    table.write("a1, b1 a2 c1 a").await;
+    table.wait_for("1:b1 3:c1").await;
+    let mut reader = SubscriptionReader::open(&node, STREAM, from_earliest(), AMPLE_CREDIT_BYTES).await;
+    let mut offsets = Vec::new();
+    while offsets.len() < 5 {
+        match reader.next().await.unwrap() {
+            Response::Batch(batch) => offsets.push(Ok(batch.base_offset)),
+            Response::Gap(gap) => offsets.extend((gap.first..gap.next).map(Err)),
+            Response::Mark(_) => {}
+            other => panic!("release 0.1.0 ignores {other:?}"),
+        }
+    }
+    assert_eq!(offsets, [Err(0), Ok(1), Err(2), Ok(3), Err(4)]);
+}

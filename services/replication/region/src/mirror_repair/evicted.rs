@@ -262,7 +262,7 @@ impl EvictedEvents<'_> {
     }
 
     /// Lists each region's nodes, the one with the longest log first.
-    fn nodes_by_region(&self, copies: &[v1::DivergedCopy]) -> Vec<Vec<NodeId>> {
+    pub fn nodes_by_region(&self, copies: &[v1::DivergedCopy]) -> Vec<Vec<NodeId>> {
         let mut copies = copies.to_vec();
         copies.sort_by_key(|copy| Reverse(copy.applied_seq));
         let mut regions: BTreeMap<Option<RegionId>, Vec<NodeId>> = BTreeMap::new();
@@ -290,7 +290,7 @@ impl EvictedEvents<'_> {
         result
     }
 
-    async fn end_common_to_all(&self, mirrors: &[Vec<NodeId>], lane: Lane) -> Result<Offset, ApiError> {
+    pub async fn end_common_to_all(&self, mirrors: &[Vec<NodeId>], lane: Lane) -> Result<Offset, ApiError> {
         let mut end = Offset(u64::MAX);
         for nodes in mirrors {
             end = self.common_end(nodes, lane, end).await?;

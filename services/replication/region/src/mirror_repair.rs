@@ -515,7 +515,17 @@ impl MirrorRepairer<'_> {
             return Ok(());
         }
         for (&stream_id, &offset) in repair.reordered_streams.iter().zip(&repair.reordered_offsets) {
-            let cut = find_preceding_cut(self.order_lane(StreamId(stream_id)), Offset(offset)).await?;
+            let (catalog, lane) = (self.cluster.catalog.state(), self.order_lane(StreamId(stream_id)));
+            let is_compacted_or_tiered = catalog.compaction_horizon(lane.stream).is_some()
+                || catalog.tiers().of_stream(lane.stream).next().is_some();
+            let mut offset = Offset(offset);
+            if offset == Offset::ZERO && is_compacted_or_tiered {
+                // A checkpoint hides the divergence. The events before it must keep their stream offsets.
+                let leader = self.leader_of(self.shard_of(repair)?)?;
+                let evicted = EvictedEvents { catalog: &catalog, read_lane: self.read_lane, leader };
+                offset = evicted.end_common_to_all(&evicted.nodes_by_region(&repair.copies), lane).await?;
+            }
+            let cut = find_preceding_cut(lane, offset).await?;
             let common_cut = cut.map(|cut| cut.to_bytes()).unwrap_or_default().into();
             self.reset_order(v1::CatalogOrderReset {
                 stream_id,

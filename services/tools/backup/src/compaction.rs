@@ -131,11 +131,13 @@ impl Horizon {
         !self.purge_before.is_empty()
     }
 
-    /// Whether the stream still has every tombstone that `base` has not copied. An unchecked copy may have passed purged ones.
+    /// Whether the stream still has every tombstone and cut that `base` lacks. An unchecked copy may have passed purged ones.
     pub fn can_continue(&self, base: &StreamEntry) -> bool {
         let copied = base.lane_positions().cursor(base.id);
         self.purge_before.iter().all(|(lane, purged)| {
-            base.is_horizon_checked && copied.next(lane.origin(), lane.partition) >= *purged
+            base.is_horizon_checked
+                && !base.lacks_order
+                && copied.next(lane.origin(), lane.partition) >= *purged
         })
     }
 
@@ -188,6 +190,7 @@ mod tests {
         assert!(!horizon(50, 11).can_continue(&entry_up_to(10)));
         let unchecked = StreamEntry { is_horizon_checked: false, ..entry_up_to(10) };
         assert!(!horizon(50, 10).can_continue(&unchecked) && Horizon::default().can_continue(&unchecked));
+        assert!(!horizon(50, 10).can_continue(&StreamEntry { lacks_order: true, ..entry_up_to(10) }));
         assert!(!horizon(50, 1).can_continue(&StreamEntry::default()));
     }
 

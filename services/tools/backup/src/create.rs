@@ -340,12 +340,6 @@ pub async fn create_backup(
             deleted_streams.extend(previous_entry.as_ref().map(StreamEntry::to_stream_event_count));
             continue;
         };
-        Box::pin(Horizon::read(&client, &row)).await?.check_copy(
-            &horizon,
-            &stream_end,
-            &format!("{tenant}/{name}"),
-        )?;
-        horizon_holds.release(id);
         if !is_compacting(&row) && !was_compacted(&row) {
             unheld_stream_ids.insert(id);
         }
@@ -381,6 +375,13 @@ pub async fn create_backup(
             .await?;
             omission_messages.extend(omission);
         }
+        // The check covers the order too, because a purge merges an ordered stream's cuts.
+        Box::pin(Horizon::read(&client, &row)).await?.check_copy(
+            &horizon,
+            &stream_end,
+            &format!("{tenant}/{name}"),
+        )?;
+        horizon_holds.release(id);
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
         copied_entry.may_have_late_events = row.home.as_ref().is_some_and(homes::may_have_late_events);

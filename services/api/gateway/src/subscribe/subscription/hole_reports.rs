@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use meridian_reads::lane_read::LaneBatch;
-use meridian_types::{Lane, Offset, StreamId};
+use meridian_types::{Cursor, Lane, Offset, StreamId};
 use meridian_wire::v1;
 use v1::subscribe_start::From;
 
@@ -48,9 +48,9 @@ impl HoleReports {
             return Self::Never;
         }
         let catalog = gateway.catalog().state();
-        let initial_purge_generation = match (&start.from, catalog.compaction_horizon(stream)) {
-            (Some(From::Cursor(_)), _) | (_, None) => 0,
-            (_, Some(horizon)) => horizon.purge_generation,
+        let initial_purge_generation = match &start.from {
+            Some(From::Cursor(cursor)) if cursor[..] != Cursor::start(stream).to_bytes()[..] => 0,
+            _ => catalog.compaction_horizon(stream).map_or(0, |horizon| horizon.purge_generation),
         };
         Self::Purged { tombstones: PurgedTombstones::default(), initial_purge_generation, pending_hole: None }
     }

@@ -22,6 +22,8 @@ use super::spanning::{
 use crate::batch_outcome::BatchOutcome;
 
 const MAX_BYTES_PER_READ: u64 = 1 << 20;
+/// Each step also reads frames from the mirrors, which would otherwise dominate a long replay.
+const REPLAY_READS_PER_STEP: usize = 32;
 /// The position of a pass that is not running: the replay once it has finished, and publishing until the replay starts.
 const INACTIVE: u64 = u64::MAX;
 
@@ -96,7 +98,12 @@ impl EvictedEvents<'_> {
                 if scan.published_offset == INACTIVE {
                     self.find_producers(scan, &mirrors, lane, frames, from).await?;
                 } else if scan.scanned_offset != INACTIVE {
-                    self.replay_origin(scan, lane, from).await?;
+                    for _ in 0..REPLAY_READS_PER_STEP {
+                        self.replay_origin(scan, lane, from).await?;
+                        if scan.scanned_offset == INACTIVE {
+                            break;
+                        }
+                    }
                 } else if scan.published_offset < from.0 {
                     shared = self.next_shared_frames(scan, &mirrors, header, from).await?;
                 } else {

@@ -146,6 +146,14 @@ pub trait Caller: Clone + Send + Sync + 'static {
         since: Option<Timestamp>,
     ) -> impl Future<Output = Result<Vec<LaneOffsets>, ApiError>> + Send;
 
+    /// Like [`Caller::lane_offsets`], but never waits for a bucket. Only the end and stable offsets are always exact.
+    fn lane_ends(
+        &self,
+        stream: &Arc<StreamView>,
+    ) -> impl Future<Output = Result<Vec<LaneOffsets>, ApiError>> + Send {
+        self.lane_offsets(stream, None)
+    }
+
     /// Returns the offset of the lane's first batch with a timestamp of at least `time`. If `time` is `None`, returns
     /// the offset of the batch with the highest timestamp.
     ///

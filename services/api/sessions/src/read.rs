@@ -50,7 +50,7 @@ const MAX_CONCURRENT_READS: usize = 4;
 /// Poll interval for lanes of which this node has no replica.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a read that has found no batches waits for the bucket.
-const MAX_BUCKET_WAIT: Duration = Duration::from_millis(250);
+pub(crate) const MAX_BUCKET_WAIT: Duration = Duration::from_millis(250);
 /// Maximum number of lanes whose last read position a session tracks.
 const MAX_TRACKED_LANES_PER_SESSION: usize = 4096;
 /// Maximum number of lanes in which a timestamp is looked up concurrently.

@@ -36,6 +36,8 @@ pub(crate) struct ViewRead {
     /// If cuts order such a read, each lane's offsets up to the horizon. Most of their spans may have no survivors, so the
     /// lanes are read first, and only the spans of their batches are looked up.
     compacted_ranges: BTreeMap<Origin, Range<Offset>>,
+    /// Whether the read has no spans because their cuts are being loaded from a bucket.
+    pub is_loading_cuts: bool,
 }
 
 impl ViewRead {
@@ -66,6 +68,7 @@ impl ViewRead {
             first_offset_with_known_order,
             is_compacted,
             compacted_ranges,
+            is_loading_cuts: false,
         })
     }
 
@@ -137,7 +140,7 @@ impl ViewRead {
             aborted_batch_offsets: Vec::new(),
             stalled_transactions: Vec::new(),
             memory_permit: Box::new(()),
-            is_loading: reads.values().any(|read| read.is_loading),
+            is_loading: self.is_loading_cuts || reads.values().any(|read| read.is_loading),
         };
         if self.order.follows_hole(partition, from) {
             // The offset is valid even if no event follows it yet. A lower end would make the client reset its offset.

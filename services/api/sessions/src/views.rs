@@ -8,16 +8,19 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use meridian_batch::{BatchView, is_after_home_revision, is_restored_batch};
+use meridian_gateway::Gateway;
 use meridian_gateway::late_events::hide_restored_late_batches;
 use meridian_metadata::catalog::{FeatureLevel, survives_region_loss};
 use meridian_order::Cut;
 use meridian_reads::lane_read::damaged_batch_error;
+use meridian_reads::tier::bucket_wait::unless_waiting_for_bucket;
 use meridian_sequencer::{OffsetBounds, StreamOrder};
 use meridian_types::home::{HOLE_LENGTH, StreamHome};
 use meridian_types::{Lane, Offset, Origin, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason};
+use tokio::time::{Instant, timeout_at};
 
-use crate::read::{FetchedLane, LaneExtent, LaneFetch};
+use crate::read::{FetchedLane, LaneExtent, LaneFetch, MAX_BUCKET_WAIT};
 use crate::session::ProtocolSession;
 use crate::view_read::ViewRead;
 
@@ -154,8 +157,9 @@ impl ProtocolSession {
         let catalog = self.0.read_call.gateway().catalog().state();
         let mut stored_fetches = Vec::with_capacity(fetches.len());
         let mut plans = Vec::with_capacity(fetches.len());
+        let bucket_deadline = Instant::now() + MAX_BUCKET_WAIT;
         for fetch in fetches {
-            plans.push(self.plan_read(*fetch, &mut stored_fetches).await);
+            plans.push(self.plan_read(*fetch, &mut stored_fetches, bucket_deadline).await);
         }
         let mut stored_results = Box::pin(self.read_stored_lanes(&stored_fetches)).await.into_iter();
         let mut results = Vec::with_capacity(fetches.len());
@@ -203,6 +207,7 @@ impl ProtocolSession {
         &self,
         mut fetch: LaneFetch,
         stored: &mut Vec<LaneFetch>,
+        bucket_deadline: Instant,
     ) -> Result<Option<ViewRead>, ApiError> {
         if StreamHome::is_view_origin(fetch.lane.origin) {
             // Check this before taking the order, which the end of a restore replaces.
@@ -211,7 +216,9 @@ impl ProtocolSession {
             }
             let order = self.view_order(fetch.lane).await?;
             if order.home().is_none_or(|home| !home.segments.is_empty()) {
-                let read = Box::pin(ViewRead::plan(self.0.read_call.gateway(), order, fetch)).await?;
+                let read =
+                    Box::pin(plan_view_read(self.0.read_call.gateway(), order, fetch, bucket_deadline))
+                        .await?;
                 stored.extend(read.stored_lane_fetches());
                 return Ok(Some(read));
             }
@@ -256,7 +263,8 @@ impl ProtocolSession {
     }
 
     /// Like [`ProtocolSession::stored_lane_extents`], but for a home stream or an ordered stream, returns one combined
-    /// lane (view) per partition.
+    /// lane (view) per partition. Without `needs_starts`, a tiered view may have only a lower bound as its start, because
+    /// its oldest cuts can be in the bucket.
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
@@ -264,13 +272,38 @@ impl ProtocolSession {
         &self,
         stream: StreamId,
         since: Option<Timestamp>,
+        needs_starts: bool,
     ) -> Result<Vec<LaneExtent>, ApiError> {
         let extents = self.stored_lane_extents(stream, since).await?;
         let (gateway, catalog) = (self.0.read_call.gateway(), self.0.read_call.gateway().catalog().state());
         let Some(row) = catalog.stream(stream) else { return Ok(extents) };
         let Some(order) = gateway.sequencer().order_without_cuts(stream) else { return Ok(extents) };
         let origins = order.home().map_or_else(|| catalog.origins_of(row).collect(), |home| home.origins());
-        Box::pin(view_extents(order, extents, &origins, since.is_some())).await
+        let finds_starts =
+            needs_starts || order.cuts().is_none() || catalog.tiers().of_stream(stream).next().is_none();
+        Box::pin(view_extents(order, extents, &origins, since.is_some(), finds_starts)).await
+    }
+}
+
+/// Plans to read only the bounds if the cuts are still in a bucket at `deadline`, so that other partitions continue.
+async fn plan_view_read(
+    gateway: &Gateway,
+    order: StreamOrder,
+    fetch: LaneFetch,
+    deadline: Instant,
+) -> Result<ViewRead, ApiError> {
+    loop {
+        let wait =
+            match unless_waiting_for_bucket(Box::pin(ViewRead::plan(gateway, order.clone(), fetch))).await {
+                Ok(read) => return read,
+                Err(wait) => wait,
+            };
+        if Instant::now() >= deadline || timeout_at(deadline, wait).await.is_err() {
+            let mut read =
+                Box::pin(ViewRead::plan(gateway, order, LaneFetch { max_bytes: 0, ..fetch })).await?;
+            read.is_loading_cuts = true;
+            return Ok(read);
+        }
     }
 }
 
@@ -293,6 +326,7 @@ async fn view_extents(
     extents: Vec<LaneExtent>,
     origins: &BTreeSet<Origin>,
     has_time: bool,
+    finds_starts: bool,
 ) -> Result<Vec<LaneExtent>, ApiError> {
     let (mut by_partition, mut own_ends) = (BTreeMap::<Partition, Vec<LaneExtent>>::new(), Cut::default());
     for extent in extents.into_iter().filter(|extent| origins.contains(&extent.lane.origin)) {
@@ -318,12 +352,13 @@ async fn view_extents(
             // If a lane has no match, the events that this region has not mirrored yet may still match the time.
             candidates.insert(stored.lane.origin, stored.offset_at_time.unwrap_or(end));
         }
-        let OffsetBounds { stable, end, .. } = order.bounds(partition, &bounds);
-        let start_offset = order.start_offset(partition, &starts).await?.min(end);
+        let OffsetBounds { start, stable, end } = order.bounds(partition, &bounds);
+        let start_offset =
+            if finds_starts { order.start_offset(partition, &starts).await?.min(end) } else { start };
         let at_time = if has_time { order.earliest_offset(partition, &candidates).await? } else { None };
         // Lanes are uploaded and evicted independently, so the lane that is furthest behind sets each boundary.
         let (mut local_start, mut tiered_end) = (Offset::ZERO, Offset::ZERO);
-        if lanes.iter().any(|stored| stored.tiered_end > stored.start_offset) {
+        if finds_starts && lanes.iter().any(|stored| stored.tiered_end > stored.start_offset) {
             let (mut local_starts, mut tiered_ends) = (BTreeMap::new(), BTreeMap::new());
             for stored in &lanes {
                 local_starts.insert(stored.lane.origin, stored.local_start.max(stored.start_offset));

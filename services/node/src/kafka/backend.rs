@@ -177,6 +177,20 @@ const fn to_traffic_direction(direction: QuotaDirection) -> TrafficDirection {
     }
 }
 
+fn to_lane_offsets(extent: LaneExtent) -> LaneOffsets {
+    LaneOffsets {
+        lane: extent.lane,
+        start_offset: extent.start_offset,
+        end_offset: extent.end_offset,
+        stable_offset: extent.stable_offset,
+        offset_at_time: extent.offset_at_time,
+        retained_bytes: extent.retained_bytes,
+        is_end_provisional: extent.is_end_provisional,
+        local_start: extent.local_start,
+        tiered_end: extent.tiered_end,
+    }
+}
+
 impl Caller for AuthenticatedNodeBackend {
     fn check_credentials(&self) -> Result<(), ApiError> {
         self.session.check_credentials()
@@ -308,31 +322,22 @@ impl Caller for AuthenticatedNodeBackend {
         stream: &Arc<StreamView>,
         since: Option<Timestamp>,
     ) -> Result<Vec<LaneOffsets>, ApiError> {
-        let extents = self.session.lane_extents(stream.id, since).await?.into_iter();
-        Ok(extents
-            .map(
-                |LaneExtent {
-                     lane,
-                     start_offset,
-                     end_offset,
-                     stable_offset,
-                     offset_at_time,
-                     retained_bytes,
-                     is_end_provisional,
-                     local_start,
-                     tiered_end,
-                 }| LaneOffsets {
-                    lane,
-                    start_offset,
-                    end_offset,
-                    stable_offset,
-                    offset_at_time,
-                    retained_bytes,
-                    is_end_provisional,
-                    local_start,
-                    tiered_end,
-                },
-            )
+        Ok(self
+            .session
+            .lane_extents(stream.id, since, true)
+            .await?
+            .into_iter()
+            .map(to_lane_offsets)
+            .collect())
+    }
+
+    async fn lane_ends(&self, stream: &Arc<StreamView>) -> Result<Vec<LaneOffsets>, ApiError> {
+        Ok(self
+            .session
+            .lane_extents(stream.id, None, false)
+            .await?
+            .into_iter()
+            .map(to_lane_offsets)
             .collect())
     }
 

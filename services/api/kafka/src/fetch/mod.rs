@@ -216,7 +216,7 @@ async fn collect_batches<C: Caller>(
 /// reset its offset, and reread or skip events.
 async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCollector) {
     for past_end in collector.offsets_past_end() {
-        let extents = caller.lane_offsets(past_end.topic.stream(), None).await;
+        let extents = caller.lane_ends(past_end.topic.stream()).await;
         let ends_before_offset =
             |extent: &LaneOffsets| extent.lane == past_end.lane && extent.end_offset < past_end.fetch_offset;
         let extent = extents.unwrap_or_default().into_iter().find(ends_before_offset);

@@ -229,7 +229,7 @@ fn to_kafka_error(error: &ApiError) -> ResponseError {
 }
 
 async fn log_start_offset<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane: Lane) -> Option<Offset> {
-    let extents = caller.lane_offsets(stream, None).await.ok()?;
+    let extents = caller.lane_ends(stream).await.ok()?;
     extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start_offset)
 }
 

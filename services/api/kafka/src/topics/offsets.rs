@@ -92,9 +92,11 @@ async fn look_up_partition_offsets<C: Caller>(
         requested.partitions.iter().map(|partition| partition.timestamp).filter(|time| *time >= 0).min();
     let search_start_time = earliest_timestamp
         .map(|time| Timestamp(time.saturating_sub(MAX_PRODUCER_CLOCK_SKEW_MS).max(0).cast_unsigned()));
-    let (topic, mut extents) = topic_and_lane_offsets(caller, &requested.name, search_start_time)
-        .await
-        .map_err(|error| error_codes::to_kafka_error(&error))?;
+    let needs_starts = requested.partitions.iter().any(|partition| partition.timestamp != LATEST_TIMESTAMP);
+    let (topic, mut extents) =
+        topic_and_lane_offsets(caller, &requested.name, search_start_time, needs_starts)
+            .await
+            .map_err(|error| error_codes::to_kafka_error(&error))?;
     if is_read_committed {
         for extent in extents.values_mut() {
             (extent.end_offset, extent.offset_at_time) = (
@@ -135,10 +137,15 @@ async fn topic_and_lane_offsets<C: Caller>(
     caller: &C,
     name: &str,
     since: Option<Timestamp>,
+    needs_starts: bool,
 ) -> Result<(Topic, OffsetsByLane), ApiError> {
     let topic = find::topic_by_name(caller, name).await?;
-    let extents = index_offsets_by_lane(internal::lane_offsets(caller, topic.stream(), since).await?);
-    Ok((topic, extents))
+    let extents = if needs_starts || topic.is_internal() {
+        internal::lane_offsets(caller, topic.stream(), since).await?
+    } else {
+        caller.lane_ends(topic.stream()).await?
+    };
+    Ok((topic, index_offsets_by_lane(extents)))
 }
 
 /// The offset range (extent) of each lane of a stream.
@@ -221,7 +228,7 @@ async fn topic_epoch_end_offsets<C: Caller>(
     caller: &C,
     requested: &OffsetForLeaderTopic,
 ) -> OffsetForLeaderTopicResult {
-    let extents_lookup = topic_and_lane_offsets(caller, &requested.topic, None)
+    let extents_lookup = topic_and_lane_offsets(caller, &requested.topic, None, false)
         .await
         .map_err(|error| error_codes::to_kafka_error(&error));
     let partitions = requested.partitions.iter().map(|partition| {

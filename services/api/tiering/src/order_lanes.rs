@@ -4,7 +4,6 @@
 //! bucket. It expires after its events, because its age does not show whether they are retained.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use meridian_metadata::catalog::Catalog;
 use meridian_reads::extents::StoredLaneExtent;
@@ -20,7 +19,8 @@ use crate::error::TierError;
 use crate::pieces::longest_prefix;
 use crate::plan::retention::skipped_before;
 
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// A check needs a catalog read barrier, so it does not run in every round.
+const ROUNDS_PER_EXPIRY_CHECK: u32 = 3;
 
 pub(crate) fn is_order_lane(lane: Lane) -> bool {
     lane.partition == ORDER_PARTITION
@@ -135,7 +135,8 @@ impl OrderExpiry {
         let (Some(row), Some(tier)) = (catalog.stream(stream), context.row(stream)) else { return Ok(()) };
         let record_count: u64 =
             tier.lanes.iter().filter(|(lane, _)| is_order_lane(**lane)).map(|(_, lane)| lane.events).sum();
-        if record_count == 0 || self.checked_at.is_some_and(|time| time.elapsed() < EXPIRY_CHECK_INTERVAL) {
+        let interval = context.settings.round_interval * ROUNDS_PER_EXPIRY_CHECK;
+        if record_count == 0 || self.checked_at.is_some_and(|time| time.elapsed() < interval) {
             return Ok(());
         }
         self.checked_at = Some(Instant::now());
@@ -154,6 +155,8 @@ impl OrderExpiry {
         }
         let Some(order) = sequencer.ordered_stream(stream) else { return Ok(()) };
         let expired = Box::pin(order.records_before(|cut| !starts.has_reached(cut))).await?;
+        // Votes expire with the cuts of the same time, which saves rewrites. The last votes follow all cuts.
+        let have_all_expired = starts.has_reached(&order.decided_order().await?.end_cut);
         let mut edit = TierEdit::open(context, stream).await?;
         if edit.row().version != tier.version {
             return Err(TierError::Conflict);
@@ -161,7 +164,8 @@ impl OrderExpiry {
         for (lane, end) in expired.ends {
             let pieces = edit.manifest().pieces_by_lane().remove(&lane).unwrap_or_default();
             let prefix = longest_prefix(context.access().store(), &pieces, |prefix| {
-                prefix.end <= end && prefix.last_hlc.time() <= expired.next_cut_stored_at
+                prefix.end <= end
+                    && (have_all_expired || prefix.last_hlc.time() <= expired.next_cut_stored_at)
             })
             .await?;
             if let Some(prefix) = prefix {

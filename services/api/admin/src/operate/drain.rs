@@ -13,7 +13,7 @@ use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{NodeId, RegionId, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 
-use super::tier_drain::TierGaps;
+use super::tier_drain::{TierGaps, missing_order_prefixes};
 use crate::admin::Admin;
 
 /// Time allowed for other regions to mirror the frames that a leaving region has reported. Consumer groups keep writing
@@ -134,6 +134,7 @@ pub(crate) async fn local_log_ends(
         Ok((reader.open_transactions()?, lanes))
     })
     .await?;
+    let order_gaps = missing_order_prefixes(admin).await?;
     // Ignore shards that are now placed on other nodes. Their transactions would look open forever, because this node
     // no longer receives the markers.
     let shards_in_transaction: BTreeSet<ShardId> = open_transactions
@@ -179,7 +180,7 @@ pub(crate) async fn local_log_ends(
         .collect();
     Ok(v1::ReadLogEndsResponse {
         sole_gap_holders: sole_gap_holders.into_iter().collect(),
-        tier_gaps: tier_gaps.map(|(gap, _)| gap.to_wire()).collect(),
+        tier_gaps: tier_gaps.map(|(gap, _)| gap.to_wire()).chain(order_gaps).collect(),
         catalog_revision: state.revision(),
         shards: shards.collect(),
         lanes: lanes.collect(),

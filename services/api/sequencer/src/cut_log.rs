@@ -58,6 +58,8 @@ pub(crate) struct CutSearch {
     pub stored_at: Timestamp,
     /// The index of the last retained cut that does not meet the condition, or 0.
     pub earlier_index: u64,
+    /// Whether log compaction has removed the cuts just before the found one.
+    pub follows_compacted_cuts: bool,
 }
 
 impl CutSearch {
@@ -193,6 +195,7 @@ impl CutLog {
         // No cut is retained between `high` and `first`.
         let (mut high, mut follows_deleted_cuts) = (first.hole_start, false);
         let (run_bytes, mut reads_from_low) = (last.size_bytes() * CUTS_PER_READ as usize, true);
+        let mut index_after_hole = None;
         while low < high {
             let cached = self.cache.lock().entry_near_middle(low..high);
             let (from, probe) = if let Some(entry) = cached {
@@ -216,7 +219,9 @@ impl CutLog {
                     first = entry;
                 }
                 Probe::Cut(entry) => (low, base) = (entry.index + 1, entry.cut),
-                Probe::Hole { start, .. } => high = start,
+                Probe::Hole { start, has_marker } => {
+                    (high, index_after_hole) = (start, (!has_marker).then_some(first.index))
+                }
                 Probe::Deleted => (high, follows_deleted_cuts, reads_from_low) = (from, true, true),
             }
         }
@@ -235,6 +240,8 @@ impl CutLog {
             found_index: first.index,
             stored_at: first.stored_at,
             earlier_index: low.saturating_sub(1),
+            follows_compacted_cuts: !follows_deleted_cuts
+                && (first.hole_start < first.index || index_after_hole == Some(first.index)),
         })
     }
 

@@ -136,7 +136,13 @@ impl OrderedStream {
                     cuts: Vec::new(),
                 };
                 let last_index = first_cut_index.saturating_sub(1);
-                Ok(CutSearch { window, found_index: last_index, stored_at, earlier_index: last_index })
+                Ok(CutSearch {
+                    window,
+                    found_index: last_index,
+                    stored_at,
+                    earlier_index: last_index,
+                    follows_compacted_cuts: false,
+                })
             }
         }
     }
@@ -152,6 +158,32 @@ impl OrderedStream {
             .await?;
         let window = self.cut_window(&decided, |cut| cut.stream_offset(partition) > offset).await?;
         Ok(window.lane_offsets_at(partition, offset))
+    }
+
+    /// Returns where a read from a decided stream offset starts in each lane. Among compacted cuts, trimmed offsets can
+    /// follow untrimmed ones. They have no events, so the read skips them without a gap.
+    ///
+    /// # Errors
+    /// The order cannot be read now.
+    pub async fn read_starts(
+        &self,
+        decided: &DecidedOrder,
+        partition: Partition,
+        offset: Offset,
+    ) -> Result<Cut, ApiError> {
+        let search = self.search_cuts(decided, |cut| cut.stream_offset(partition) > offset).await?;
+        let mut starts = search.window.lane_offsets_at(partition, offset);
+        if let Some(cut) = search.window.cuts.first().filter(|_| search.follows_compacted_cuts) {
+            for (origin, end) in cut.offsets_in_partition(partition) {
+                let lane = Lane { stream: self.state.stream, partition, origin };
+                starts.advance(
+                    origin,
+                    partition,
+                    self.state.read_router.first_untrimmed_offset(lane).min(end),
+                );
+            }
+        }
+        Ok(starts)
     }
 
     /// Returns the stream offset of a reader's next event, or the end of the decided order if the reader has caught up.

@@ -51,9 +51,9 @@ impl ViewRead {
         let compacted_start = start.filter(|(lane, from)| *from < gateway.reads().compacted_before(*lane));
         let mut compacted_ranges = BTreeMap::new();
         if compacted_start.is_some_and(|(lane, from)| order.cuts_at(lane, from).is_some())
-            && let Some((_, decided)) = order.cuts()
+            && let Some((stream, decided)) = order.cuts()
         {
-            let starts = order.lane_offsets_at(partition, fetch.from_offset).await?;
+            let starts = stream.read_starts(decided, partition, fetch.from_offset).await?;
             for (origin, end) in decided.end_cut.offsets_in_partition(partition) {
                 let end = gateway.reads().compacted_before(lane_of(origin)).min(end);
                 compacted_ranges.insert(origin, starts.get(origin, partition)..end);
@@ -123,7 +123,8 @@ impl ViewRead {
             self.spans_to_read.first().and_then(|span| Some((span, reads.get_mut(&span.origin)?)))
         {
             self.resolve_first_span(gateway, span, read).await?;
-            has_gap = read.start_offset > span.lane_offset(from);
+            let compacted_start = self.compacted_ranges.get(&span.origin).map(|range| range.start);
+            has_gap = read.start_offset > compacted_start.unwrap_or(span.lane_offset(from));
         }
         let mut lanes = BTreeMap::new();
         for (origin, read) in &reads {

@@ -160,7 +160,7 @@ async fn new_region_copies_the_evicted_cuts() {
 async fn compacted_cuts_keep_the_offsets_of_the_survivors() {
     simulate!();
     let settings = v1::StreamSettings {
-        cleanup_policy: v1::CleanupPolicy::Compact.into(),
+        cleanup_policy: v1::CleanupPolicy::CompactDelete.into(),
         delete_retention_ms: Some(1000),
         max_compaction_lag_ms: Some(100),
         ..Default::default()
@@ -194,4 +194,11 @@ async fn compacted_cuts_keep_the_offsets_of_the_survivors() {
     }
     let report = verify_regions(&nodes, STREAM).await;
     assert!(report.agree, "{report:?}");
+
+    let trim = v1::TrimStreamRequest { stream: Some(stream_ref(STREAM)), before: cursor.into() };
+    nodes[0].streams().trim_stream(trim).await.unwrap();
+    let mut kafka = KafkaClient::connect(&nodes[0]).await;
+    for offset in kafka.offset_at(STREAM, -2).await..=30 {
+        assert_eq!(kafka.fetch(STREAM, offset).await.unwrap().first(), Some(&30), "from {offset}");
+    }
 }

@@ -19,6 +19,7 @@ pub struct OffsetBounds {
 }
 
 /// A home stream's order at one revision of the catalog.
+#[derive(Clone)]
 pub struct HomeOrder {
     pub home: Arc<StreamHome>,
     quarantined_segments: Vec<usize>,

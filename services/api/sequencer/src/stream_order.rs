@@ -15,6 +15,7 @@ use crate::state::DecidedOrder;
 /// A snapshot of a stream's order. Each partition is a sequence of spans: ranges of one lane, with their stream offsets.
 ///
 /// The async methods fail only if an ordered stream's cuts cannot be read now.
+#[derive(Clone)]
 pub enum StreamOrder {
     /// The spans come from the catalog's segments. The last span is still growing. A converted ordered stream starts
     /// with the spans of its frozen cuts.

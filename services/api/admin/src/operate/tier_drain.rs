@@ -11,39 +11,38 @@ use meridian_region::Gap;
 use meridian_region::tier_coverage::{
     intersect_ranges, subtract_ranges, tiered_or_expired_ranges, tiered_ranges,
 };
+use meridian_shard::expired_prefixes;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, NodeId, Offset, RegionId, ShardId, TenantId, counted};
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
 
-/// Returns the prefixes of tiered order lanes that this node lacks, if its region has no bucket whose row would show them.
+/// Returns the prefixes of tiered order lanes that this node lacks but has not expired. No gap is recorded for them.
 pub(super) async fn missing_order_prefixes(admin: &Admin) -> Result<Vec<v1::RegionGap>, ApiError> {
     let (catalog, region) = (admin.catalog().state(), admin.shard_host().local_origin().region);
-    let tiers = catalog.tiers();
-    if tiers.is_empty() || tiers.store_id(region).is_some() || !has_whole_history(&catalog, region) {
+    if catalog.tiers().is_empty() || catalog.region(region).is_none_or(|row| row.history_start().is_some()) {
         return Ok(Vec::new());
     }
     let (admin, reader) = (admin.clone(), admin.shard_host().reader());
     run_blocking(move || {
+        let expired = expired_prefixes(&reader, |lane| lane.partition == ORDER_PARTITION);
+        let expired = BTreeMap::from_iter(expired.iter().map(|prefix| (prefix.lane, prefix.before_offset.0)));
         let mut gaps = Vec::new();
         for tier in catalog.homes().streams_with_cuts().flat_map(|stream| catalog.tiers().of_stream(stream)) {
             for &lane in tier.lanes.keys().filter(|lane| lane.partition == ORDER_PARTITION) {
                 if let Some(state) =
                     reader.lane_state(lane)?.filter(|state| !admin.is_placed_elsewhere(state.shard))
                 {
+                    let first = expired.get(&lane).copied().unwrap_or_default();
                     let next = reader.first_stored_offset(lane, &state)?.0;
-                    gaps.push(v1::RegionGap { lane: Some(lane.into()), next, ..Default::default() });
+                    gaps.push(v1::RegionGap { lane: Some(lane.into()), first, next, ..Default::default() });
                 }
             }
         }
         Ok(gaps)
     })
     .await
-}
-
-fn has_whole_history(catalog: &Catalog, region: RegionId) -> bool {
-    catalog.region(region).is_some_and(|row| row.history_start().is_none())
 }
 
 /// The gaps that each region has reported in tiered lanes.
@@ -73,13 +72,7 @@ impl TierGaps {
             .chain(in_bucket)
             .flatten()
             .cloned();
-        // No gap is recorded for the order records that a new region skips.
-        let needs_prefix = lane.partition == ORDER_PARTITION && has_whole_history(catalog, region);
-        let tier = catalog.tiers().lane(lane, region).filter(|_| needs_prefix);
-        subtract_ranges(
-            gaps.chain(tier.map(|tier| Offset::ZERO..tier.start)),
-            &tiered_or_expired_ranges(catalog, lane, region),
-        )
+        subtract_ranges(gaps, &tiered_or_expired_ranges(catalog, lane, region))
     }
 
     /// Checks that the remaining regions have the tiered events of `region` in the shards that `is_included` selects.

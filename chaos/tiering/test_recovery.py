@@ -9,13 +9,37 @@ import time
 from .cluster import meridian_command
 from .scenario import Scenario
 from .stream import NAME, PARTITIONS, Stream
-from .support import MIB, wait_until
+from .support import MIB, STEP_TIMEOUT, wait_until
+from .table import Table, parse_events
+from .test_combinations import KINDS
 from .test_lifecycle import attempt
 
 
 def event_numbers(node):
     """Ignores the exit status, because a marker for lost events follows the recovered ones."""
     return sorted(int(line[:9]) for line in attempt(node, f"consume {NAME} --until-latest --raw").stdout.splitlines())
+
+
+def wait_until_uploaded(node, name, count):
+    text = f"in {node.region}: {count} events"
+    wait_until(f"{name} is uploaded", lambda: text in node.run(f"stream show {name}"))
+
+
+def assert_recovered(tables):
+    def read(table, node):
+        """Leaves out the gap that follows the recovered events."""
+        lines = attempt(node, f"consume {table.name} --until-latest --with-metadata").stdout.splitlines()
+        return parse_events("\n".join(line for line in lines if "key" in json.loads(line)))
+
+    for table in tables:
+        table.write("ee")
+        table.compact_model()
+    for table in tables:
+        wait_until(
+            f"{table.name} has only {table.expected}",
+            lambda table=table: all(read(table, node) == table.expected for node in table.nodes),
+        )
+        table.nodes[0].run(f"verify {table.name} --wait=60s")
 
 
 class Recovery(Scenario):
@@ -61,6 +85,58 @@ class Recovery(Scenario):
         shutil.rmtree(node.data)
         (node.folder / "snapshot").rename(node.data)
         node.restart()
+
+    def write_every_kind(self, nodes, take_snapshot):
+        """Only the first node's region gets the events after `take_snapshot`, which interrupts a transaction."""
+        tables = [Table(nodes, kind, flags) for kind, flags in KINDS.items()]
+        transactional = [Table(nodes, f"{kind}-transactions", KINDS[kind]) for kind in ("regional", "home")]
+        producers = {table: table.producer(transactional=True) for table in transactional}
+        for table, producer in producers.items():
+            producer.begin_transaction()
+            table.expected += table.send("abc", producer)
+        for table in tables:
+            table.write("abc")
+        self.control_links("pause")
+        take_snapshot()
+        for table, producer in producers.items():
+            table.expected += table.send("aBd", producer)
+            producer.commit_transaction(STEP_TIMEOUT)
+            producer.begin_transaction()
+            table.send("Cx", producer)
+            producer.abort_transaction(STEP_TIMEOUT)
+        for table in tables:
+            table.write("aBd")
+        # The counts include markers and aborted events. Compaction waits for the mirrors.
+        for table in tables + transactional:
+            wait_until_uploaded(nodes[0], table.name, 10 if table in transactional else 6)
+        return tables + transactional
+
+    def test_rollback_recovers_every_kind_of_stream(self):
+        us, *_ = nodes = self.start("us", "eu", "ap")
+        tables = self.write_every_kind(nodes, lambda: self.take_snapshot(us))
+        time.sleep(3)
+        self.roll_back(us)
+        us.wait_for_log("the shard is restored")
+        self.control_links("resume")
+        assert_recovered(tables)
+
+    def test_region_restore_recovers_every_kind_of_stream(self):
+        *lost, survivor, eu, ap = self.start("us", "us", "us", "eu", "ap")
+        tables = self.write_every_kind([lost[0], eu, ap], survivor.kill)
+        for node in lost:
+            node.kill()
+        survivor.start()
+        time.sleep(10)
+        eu.run(f"region restore us --lost={lost[0].id},{lost[1].id}")
+        survivor.wait_until_ready()
+        self.control_links("resume")
+        for table in tables:
+            table.nodes = [survivor, eu, ap]
+        # The forced move excludes the home stream's commit, because the commit journal has not survived.
+        excluded, tables[-1].expected = tables[-1].expected, []
+        assert_recovered(tables)
+        exported = eu.run("transaction excluded --events --allow-incomplete")
+        self.assertEqual(re.findall(r"value-\d+", exported), [event.value for event in excluded if event.value])
 
     def test_rollback_restores_the_shard_and_a_drain_waits_for_its_events(self):
         us, eu, ap = self.start("us", "eu", "ap", mirrors_have_buckets=False)

@@ -50,8 +50,15 @@ async fn publish(nodes: &[TestNode], offsets: Range<u64>) {
 
 /// Checks each event's stream offset. Returns those offsets, and the final cursor.
 async fn read(node: &TestNode, from: From) -> (Vec<u64>, Vec<u8>) {
-    let (mut reader, mut offsets) =
-        (SubscriptionReader::open(node, STREAM, from, AMPLE_CREDIT_BYTES).await, Vec::new());
+    let start = v1::SubscribeStart {
+        stream: Some(stream_ref(STREAM)),
+        from: Some(from),
+        credit_bytes: AMPLE_CREDIT_BYTES,
+        // A reader without this limit counts as an old client, which receives holes as gaps.
+        max_message_bytes: 1 << 20,
+        ..Default::default()
+    };
+    let (mut reader, mut offsets) = (SubscriptionReader::start(node, start).await, Vec::new());
     loop {
         match reader.next().await.unwrap() {
             Response::Batch(batch) => {

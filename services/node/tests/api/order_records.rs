@@ -55,7 +55,7 @@ async fn read(node: &TestNode, from: From) -> (Vec<u64>, Vec<u8>) {
         from: Some(from),
         credit_bytes: AMPLE_CREDIT_BYTES,
         // A reader without this limit counts as an old client, which receives holes as gaps.
-        max_message_bytes: 1 << 20,
+        max_message_bytes: 4 << 20,
         ..Default::default()
     };
     let (mut reader, mut offsets) = (SubscriptionReader::start(node, start).await, Vec::new());

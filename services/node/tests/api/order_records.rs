@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use meridian_batch::{BatchBuilder, Codec, Event};
+use meridian_sdk::{Client, ClientOptions};
 use meridian_wire::v1;
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::subscribe_start::From;
@@ -189,6 +190,13 @@ async fn compacted_cuts_keep_the_offsets_of_the_survivors() {
         publish(&nodes, offset..offset + 1).await;
     }
     wait_until_removed(&nodes, "meridian_log_compaction_removed_bytes_total", 40).await;
+    assert_reads(&nodes[0], &[0, 10, 20, 30, 39]).await;
+    // With added partitions, subscriptions read one cut at a time.
+    let address = format!("http://{}", nodes[0].config.listen.client);
+    let admin = Client::connect(vec![address], ClientOptions::default()).unwrap().admin();
+    let stream = Box::pin(admin.get_stream(STREAM)).await.unwrap();
+    let settings = v1::StreamSettings { partitions: 2, ..stream.settings.unwrap() };
+    Box::pin(admin.update_stream(STREAM, settings, stream.version)).await.unwrap();
     for node in &mut nodes {
         empty_caches(node).await;
         assert_reads(node, &[0, 10, 20, 30, 39]).await;
@@ -205,7 +213,9 @@ async fn compacted_cuts_keep_the_offsets_of_the_survivors() {
     let trim = v1::TrimStreamRequest { stream: Some(stream_ref(STREAM)), before: cursor.into() };
     nodes[0].streams().trim_stream(trim).await.unwrap();
     let mut kafka = KafkaClient::connect(&nodes[0]).await;
-    for offset in kafka.offset_at(STREAM, -2).await..=30 {
+    let earliest = kafka.offset_at(STREAM, -2).await;
+    assert_eq!(earliest, 23, "without their cuts, offsets 21 to 29 start with the two trimmed ones of us");
+    for offset in earliest..=30 {
         assert_eq!(kafka.fetch(STREAM, offset).await.unwrap().first(), Some(&30), "from {offset}");
     }
 }

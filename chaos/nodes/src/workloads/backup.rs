@@ -44,6 +44,7 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         let end = writer.end_of(&stream).await;
         let name = format!("the reader of restored backup {}", backup.number);
         let mut restored = Reading { other_stream: Some(stream), ..Reading::new(name) };
+        restored.may_skip_ahead = !restore.has_kept_offsets();
         read_to(writer, context.random_region(), &mut restored, &end).await;
         let violations = check(&writer.sent(), &backup.required_events, &original, &restored);
         violations

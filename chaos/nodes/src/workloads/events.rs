@@ -211,9 +211,7 @@ pub fn record_event(
     if reading.other_stream.is_none() {
         writer.record_read(number, position);
     }
-    // The events that are published after a restore skip ahead.
-    let may_skip_ahead = reading.other_stream.is_some() && reading.has_initial_cursor;
-    let follows_hole = stream_offset >= Some(Offset(HOLE_LENGTH)) && !may_skip_ahead;
+    let follows_hole = stream_offset >= Some(Offset(HOLE_LENGTH)) && !reading.may_skip_ahead;
     if writer.context.is_strict() && (is_marked_late || follows_hole) {
         let fault = if is_marked_late { "as a late event" } else { "after a hole" };
         let detail = format!("{} received event {number} at {position} {fault}", reading.name);

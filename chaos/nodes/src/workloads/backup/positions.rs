@@ -45,6 +45,7 @@ pub async fn check(
         let cursor = source.cursor.as_ref().expect("the reader has subscribed");
         let mut resumed = Reading::from_cursor(format!("{}, in the restored stream,", source.name), cursor);
         resumed.other_stream.clone_from(&restored.other_stream);
+        resumed.may_skip_ahead = true;
         // Some readers wait for the new events, and others start after them.
         sleep(Duration::from_millis(rand::random_range(0..2000))).await;
         let is_finished = |reading: &Reading| end.get().is_some_and(|end| reading.has_reached(end));

@@ -34,6 +34,8 @@ pub struct Reading {
     pub name: String,
     /// The stream to read instead of the writer's.
     pub other_stream: Option<String>,
+    /// Whether the reader receives events that were published after a restore, or by a merge. They can start a later era.
+    pub may_skip_ahead: bool,
     pub is_latest_by_key: bool,
     /// Whether the reader falls behind during the faults.
     pub is_slow: bool,

@@ -3,6 +3,7 @@
 import base64
 import os
 import re
+import shutil
 import subprocess
 import uuid
 from pathlib import Path
@@ -58,6 +59,17 @@ class Node:
         self.kill()
         self.start()
         self.wait_until_ready()
+
+    def take_snapshot(self) -> None:
+        self.kill()
+        shutil.copytree(self.data, self.folder / "snapshot")
+        self.restart()
+
+    def roll_back(self) -> None:
+        self.kill()
+        shutil.rmtree(self.data)
+        (self.folder / "snapshot").rename(self.data)
+        self.restart()
 
     def run(self, command: str) -> str:
         return run_meridian(*command.split(), f"--endpoint={self.endpoint}")

@@ -2,7 +2,7 @@
 # Tests tiered storage with real nodes and a real SeaweedFS: `test.sh SUITE [UNITTEST OPTION…]`.
 # Needs $MERIDIAN_BIN. The tests get their own namespaces, so they reach no network, and leave no process or mount behind.
 set -euo pipefail
-suite=${1:?usage: test.sh capacity|combinations|faults|healing|lifecycle|recovery [-k PATTERN]}
+suite=${1:?usage: test.sh capacity|combinations|faults|healing|lifecycle|ordered|recovery [-k PATTERN]}
 MERIDIAN_BIN=$(realpath "${MERIDIAN_BIN:?}")
 cd "$(dirname "$0")/../.."
 

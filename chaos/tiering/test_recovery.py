@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import subprocess
 import time
 
@@ -75,17 +74,6 @@ class Recovery(Scenario):
     def wait_until_readable(self, node):
         wait_until(f"{node.region} has each event once", lambda: event_numbers(node) == list(range(self.stream.count)))
 
-    def take_snapshot(self, node):
-        node.kill()
-        shutil.copytree(node.data, node.folder / "snapshot")
-        node.restart()
-
-    def roll_back(self, node):
-        node.kill()
-        shutil.rmtree(node.data)
-        (node.folder / "snapshot").rename(node.data)
-        node.restart()
-
     def write_every_kind(self, nodes, take_snapshot):
         """Only the first node's region gets the events after `take_snapshot`, which interrupts a transaction."""
         tables = [Table(nodes, kind, flags) for kind, flags in KINDS.items()]
@@ -113,9 +101,9 @@ class Recovery(Scenario):
 
     def test_rollback_recovers_every_kind_of_stream(self):
         us, *_ = nodes = self.start("us", "eu", "ap")
-        tables = self.write_every_kind(nodes, lambda: self.take_snapshot(us))
+        tables = self.write_every_kind(nodes, us.take_snapshot)
         time.sleep(3)
-        self.roll_back(us)
+        us.roll_back()
         us.wait_for_log("the shard is restored")
         self.control_links("resume")
         assert_recovered(tables)
@@ -141,11 +129,11 @@ class Recovery(Scenario):
     def test_rollback_restores_the_shard_and_a_drain_waits_for_its_events(self):
         us, eu, ap = self.start("us", "eu", "ap", mirrors_have_buckets=False)
         self.control_links("pause")
-        self.take_snapshot(us)
+        us.take_snapshot()
         self.upload()
         # The other regions detect a rollback by the writes that the node has reported.
         time.sleep(3)
-        self.roll_back(us)
+        us.roll_back()
         us.wait_for_log("the shard is restored")
         self.upload()
         self.control_links("resume")
@@ -204,12 +192,12 @@ class Recovery(Scenario):
 
     def test_repaired_mirrors_that_receive_checkpoints_replace_their_tiers(self):
         us, *mirrors = self.start("us", "eu", "ap")
-        self.take_snapshot(us)
+        us.take_snapshot()
         self.upload()
         self.stream.wait_until_evicted(*mirrors)
         self.control_links("pause")
         self.cluster.stop()
-        self.roll_back(us)
+        us.roll_back()
         self.stream.publish(MIB)
         for node in mirrors:
             node.restart()

@@ -236,7 +236,7 @@ ON_DEMAND = [
     model("ordered-3"),
     kafka_clients("changelog", "services/api/compaction/*", "services/api/tiering/*", "services/api/reads/*"),
     kafka_clients("connect", "services/tools/import/*"),
-    *map(tiering, ["capacity", "combinations", "faults", "healing", "lifecycle", "recovery"]),
+    *map(tiering, ["capacity", "combinations", "faults", "healing", "lifecycle", "ordered", "recovery"]),
     simulation("mutants"),
     Step("sim:random", "make sim sim-mutants", [*SIMULATED_FILES, *NODE_SIMULATION_FILES]),
     end_to_end("model:random", "chaos/model/test.sh long", *SERVER, "services/tools/backup/src/*"),

@@ -40,6 +40,7 @@ const MAX_CONCURRENT_STREAM_QUERIES: usize = 16;
 const MAX_CONCURRENT_CUTS: usize = 32;
 /// Longer than a node waits for unreachable regions before it returns a cut without them.
 const MIN_CUT_TIMEOUT: Duration = Duration::from_secs(30);
+const OUTAGE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The reason reported if only a full backup can fill a gap in an earlier backup without losing other events.
 const FULL_BACKUP_NEEDED_MESSAGE: &str = "this backup is incomplete: an earlier backup missed some events, and only a full backup can add them. \
  Run `meridian backup create --full`. Keep the earlier backups, because they contain events that the \
@@ -580,7 +581,21 @@ async fn take_cuts(
             async move { TenantCut::take(&admin, topology, idle_timeout).await.map(|cut| (name, cut)) },
         );
     }
-    stream::iter(cuts).buffer_unordered(MAX_CONCURRENT_CUTS).try_collect().await
+    tokio::select! {
+        biased;
+        cuts = stream::iter(cuts).buffer_unordered(MAX_CONCURRENT_CUTS).try_collect() => cuts,
+        error = Box::pin(wait_for_outage(client)) => Err(error.into()),
+    }
+}
+
+/// Returns when an ordinary request fails. A cut has a longer timeout, which would also delay the report of an outage.
+async fn wait_for_outage(client: &Client) -> SdkError {
+    loop {
+        tokio::time::sleep(OUTAGE_CHECK_INTERVAL).await;
+        if let Err(error) = client.admin().topology().await {
+            return error;
+        }
+    }
 }
 
 /// Returns a client of the same nodes for the streams of `tenant`.

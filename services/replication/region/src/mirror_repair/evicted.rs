@@ -307,18 +307,23 @@ impl EvictedEvents<'_> {
 
     /// Returns the end of the last batch before `limit` that the origin shares with a mirror.
     async fn common_end(&self, mirror: &[NodeId], lane: Lane, limit: Offset) -> Result<Offset, ApiError> {
-        let (mut low, mut high) = (0_u64, limit.0);
+        let (mut low, mut high, mut first_diverged) = (0_u64, limit.0, None);
         while low < high {
             let probe = low.midpoint(high);
             let mut shared_end = None;
             let ours = (self.read_lane)(self.leader, lane, Offset(probe), 1).await?;
-            if let Some(ours) = ours.first() {
+            // Dozens of probes in the hole before a new era find the same batch, so ask the mirror only once.
+            if let Some(ours) = ours.first().filter(|ours| Some(ours.base_offset) != first_diverged) {
                 let theirs = self.read_any(mirror, lane, ours.base_offset, 1).await?;
                 // The mirror may have removed the batch. One that was written after the rollback is newer than all of its.
                 let is_shared = theirs.first().is_some_and(|theirs| {
                     theirs.hlc == ours.hlc || theirs.base_offset > ours.base_offset && theirs.hlc > ours.hlc
                 });
-                shared_end = is_shared.then(|| ours.next_offset().0);
+                if is_shared {
+                    shared_end = Some(ours.next_offset().0);
+                } else {
+                    first_diverged = Some(ours.base_offset);
+                }
             }
             match shared_end {
                 Some(end) => low = end.max(probe + 1),
@@ -403,6 +408,29 @@ mod tests {
             selected.iter().map(|frame| frame.header.base_offset.0).collect(),
             repair.lanes[0].has_deleted_events,
         )
+    }
+
+    #[test]
+    fn search_across_an_era_asks_the_mirror_once_for_each_batch() {
+        let requested = parking_lot::Mutex::new(std::collections::BTreeSet::new());
+        let read_lane: Box<RemoteLaneReader> = Box::new(move |node, _, from, _| {
+            let is_origin = node == NodeId(1);
+            assert!(is_origin || requested.lock().insert(from), "offset {from} was requested twice");
+            let offsets: [u64; 3] = [0, 1, if is_origin { 1 << 45 } else { 2 }];
+            let batches = offsets.into_iter().filter(|offset| *offset >= from.0).map(|offset| RemoteBatch {
+                previous_end: Offset(offset.min(2)),
+                base_offset: Offset(offset),
+                event_count: 1,
+                hlc: Hlc(offset),
+                payload: Bytes::new(),
+                outcome: BatchOutcome::Committed,
+            });
+            std::future::ready(Ok(batches.collect())).boxed()
+        });
+        let (catalog, mirror) = (build_tiered_catalog(), [NodeId(2)]);
+        let evicted = EvictedEvents { catalog: &catalog, read_lane: &*read_lane, leader: NodeId(1) };
+        let end = evicted.common_end(&mirror, TIERED_LANE, Offset(u64::MAX)).now_or_never();
+        assert_eq!(end.unwrap().unwrap(), Offset(2));
     }
 
     #[test]

@@ -12,6 +12,7 @@ use meridian_shard::{
     CleanerConfig, DiskFullPolicy, EarlyDeletion, LaneCompaction, LaneRetention, RetentionLookup,
     ShardPublishRequest,
 };
+use meridian_storage::Disk as _;
 use meridian_types::{Lane, Offset, Partition, Seq, StreamId, Timestamp};
 
 const FILE: u64 = 64 << 10;
@@ -306,7 +307,16 @@ fn log_compaction_frees_a_full_disk_before_the_grace_period_ends() {
         let process = start_with_capacity(&mut node, 24 * FILE);
         assert!(process.wait_ready().await);
         let lane = lane(STREAM, partition_in_shard(0));
-        fill_disk(&process, lane).await;
+        // A background thread detects the full disk. Wait for it, or the publishes could use up the last file first.
+        let is_spare_file = |name: &String| name.starts_with("stock-") && !name.contains(".part");
+        let has_spare_file = || node.disk.list().expect("a disk").iter().any(is_spare_file);
+        let mut batch_index = 0;
+        while !process.host.is_disk_full() {
+            publish_and_wait(&process, lane, batch_index).await;
+            batch_index += 1;
+            wait_until("the pool has tried to refill", || process.host.is_disk_full() || has_spare_file())
+                .await;
+        }
         let (_, before) = lane_bounds(&process, lane);
         let survivors = (0..before.0).step_by(100).collect();
         let compaction = LaneCompaction { lane, before, survivors, untouched: Vec::new() };

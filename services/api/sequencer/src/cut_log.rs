@@ -69,7 +69,7 @@ impl CutSearch {
     }
 }
 
-/// What an order lane has in a range of indexes.
+/// The result of searching a range of an order lane for a cut.
 enum Probe {
     /// The first retained cut.
     Cut(CutLogEntry),

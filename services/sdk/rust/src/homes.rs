@@ -15,6 +15,8 @@ use crate::{Admin, ConsumeError, ConsumedEvent, SdkError};
 
 /// Timeout for moving a stream's home. The server cancels a slow move well before this timeout, and reports why.
 const HOME_MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of a conversion, which can consist of several moves.
+const CONVERSION_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout of a failover, which may move thousands of homes.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -23,6 +25,17 @@ fn explain_old_node(error: SdkError) -> SdkError {
         SdkError::Foreign { code, .. } if code == "Unimplemented" => {
             let message =
                 "cannot read excluded commits: a node runs a release older than 0.4.0; upgrade all nodes";
+            ApiError::new(Reason::VersionUnsupported, message).into()
+        }
+        error => error,
+    }
+}
+
+fn require_release_0_4(error: SdkError, action: &str) -> SdkError {
+    match error {
+        SdkError::Refused(error) if error.reason == Reason::VersionUnsupported => {
+            let message =
+                format!("cannot {action}: a node runs a release older than 0.4.0; upgrade all nodes");
             ApiError::new(Reason::VersionUnsupported, message).into()
         }
         error => error,
@@ -70,6 +83,26 @@ impl Admin {
             .await
     }
 
+    /// Converts a live stream to a home stream or an ordered stream, and waits until it has that kind. Idempotent.
+    ///
+    /// `home` is the first home of an ordinary stream. That region's events keep their Kafka offsets, and those of the
+    /// other regions follow them. Leave it empty for a stream that has a home, which keeps all its offsets.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::CatalogRefused`] if the conversion is not possible now, or
+    /// [`Reason::DeadlineExceeded`] if it did not finish.
+    pub async fn convert_stream(
+        &self,
+        stream: &str,
+        kind: v1::StreamKind,
+        home: &str,
+    ) -> Result<v1::ConvertStreamResponse, SdkError> {
+        let stream = Some(self.client().stream_ref(stream).await?);
+        let request = v1::ConvertStreamRequest { stream, kind: kind.into(), home: home.into() };
+        call!(self.call_waiting_for_home_moves(CONVERSION_TIMEOUT), convert_stream, request)
+            .map_err(|error| require_release_0_4(error, "convert a stream"))
+    }
+
     /// Switches the automatic failover of a home stream on or off. An ordered stream always has it.
     ///
     /// # Errors
@@ -115,13 +148,7 @@ impl Admin {
         request: v1::FailBackRegionRequest,
     ) -> Result<v1::FailBackRegionResponse, SdkError> {
         let result = call!(self.call_waiting_for_home_moves(FAILOVER_TIMEOUT), fail_back_region, request);
-        result.map_err(|error| match error {
-            SdkError::Refused(error) if error.reason == Reason::VersionUnsupported => {
-                let message = "cannot fail back: a node runs a release older than 0.4.0; upgrade all nodes";
-                ApiError::new(Reason::VersionUnsupported, message).into()
-            }
-            error => error,
-        })
+        result.map_err(|error| require_release_0_4(error, "fail back"))
     }
 
     service!(call_for_excluded_commits, TopologyServiceClient, MAX_MESSAGE_BYTES);

@@ -43,6 +43,13 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get]
+  {{- /* `helm upgrade --reuse-values` leaves the value unset. */}}
+  {{- if dig "readNodeZones" true .Values.rbac }}
+  # For the zone label of the Kubernetes node that a pod runs on.
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get]
+  {{- end }}
   - apiGroups: [storage.k8s.io]
     resources: [storageclasses]
     verbs: [get]

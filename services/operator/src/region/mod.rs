@@ -21,6 +21,7 @@ mod status;
 mod step_error;
 mod store;
 mod support;
+mod zones;
 
 pub use connect::{ConnectError, client_for_region};
 pub use controller::run;

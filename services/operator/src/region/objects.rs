@@ -161,6 +161,7 @@ pub fn pod_view(pod: &Pod, revision: Option<&str>, deadline_seconds: u32, now: T
             .is_some_and(|time| (now.as_second() - time).abs() < CONFIG_REFRESH_INTERVAL_SECONDS),
         startup_problem: scheduling_problem.or_else(|| containers().find_map(container_problem)),
         progress_deadline_problem: describe_overdue_pod(pod, status, deadline_seconds, now),
+        ..PodView::default()
     }
 }
 
@@ -222,6 +223,12 @@ fn container_problem(container: &ContainerStatus) -> Option<String> {
     let last_exit = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
     match (waiting.reason.as_deref()?, last_exit) {
         ("ContainerCreating" | "PodInitializing", _) => None,
+        // The container waits for its entry in `NAME-zones`. The progress deadline covers an entry that never comes.
+        ("CreateContainerConfigError", _)
+            if waiting.message.as_ref().is_some_and(|text| text.contains("-zones")) =>
+        {
+            None
+        }
         ("CrashLoopBackOff", Some(exit)) => Some(describe_exit(&container.name, exit)),
         (reason, _) => Some(format!("{reason}: {}", waiting.message.as_deref().unwrap_or_default())),
     }
@@ -308,5 +315,9 @@ mod tests {
             .startup_problem;
         assert_eq!(problem.as_deref(), Some("ErrImagePull: not found"));
         assert_eq!(view(json!({"waiting": {"reason": "PodInitializing"}}), json!({})).startup_problem, None);
+
+        let message = "couldn't find key 1 in ConfigMap bus/eu-zones";
+        let awaiting_zone = json!({"waiting": {"reason": "CreateContainerConfigError", "message": message}});
+        assert_eq!(view(awaiting_zone, json!({})).startup_problem, None);
     }
 }

@@ -53,7 +53,12 @@ pub struct PodView {
     pub has_terminated_permanently: bool,
     /// The disk that `meridian format` reported.
     pub disk_uuid: Option<String>,
+    /// The zone that the pod is pinned to.
     pub zone: Option<String>,
+    /// The zone of the pod's Kubernetes node, if it is known.
+    pub scheduled_zone: Option<String>,
+    /// Whether the node was started without `scheduled_zone`.
+    pub has_outdated_zone: bool,
     /// Whether the kubelet was asked to refresh the pod's `node.toml` in the last few seconds.
     pub is_refreshing_config: bool,
     /// Why the pod cannot be scheduled or started.

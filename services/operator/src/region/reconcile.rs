@@ -20,6 +20,7 @@ use super::status::ReconcileFindings;
 use super::step_error::StepError;
 use super::store::{self, RegionStateStore};
 use super::support::{SupportingObjectCache, SupportingObjects};
+use super::zones::PodZones;
 use crate::context::Context;
 use crate::finalizer;
 
@@ -76,14 +77,20 @@ pub async fn reconcile(
     let spec_error = check_spec(desired, &state).err();
     let current_spec_renderer = if spec_error.is_some() { proven_spec_renderer } else { desired };
 
+    let zones = if state.is_finishing_deletion {
+        PodZones::default()
+    } else {
+        Box::pin(PodZones::reconcile(client, region, &objects.pods)).await?
+    };
     let now = Timestamp::now();
     let mut pods = BTreeMap::new();
     for (id, pod) in &objects.pods {
         let revision = current_spec_renderer.pod_revision(*id).ok();
-        pods.insert(
-            *id,
-            objects::pod_view(pod, revision.as_deref(), region.spec.progress_deadline_seconds, now),
-        );
+        let mut view =
+            objects::pod_view(pod, revision.as_deref(), region.spec.progress_deadline_seconds, now);
+        view.scheduled_zone = zones.scheduled.get(id).cloned();
+        view.has_outdated_zone = zones.is_outdated(*id);
+        pods.insert(*id, view);
     }
     let accepted_losses = region.annotations().get(ACCEPT_DATA_LOSS_ANNOTATION).map_or("", String::as_str);
     let mut observed = RegionObservation {

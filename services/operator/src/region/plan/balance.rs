@@ -1,13 +1,12 @@
-//! Spreads replicas evenly after nodes were added. The cluster does not do that by itself.
+//! Spreads replicas evenly after nodes were added, so that a region is ready only once it uses its new nodes.
 //!
-//! At other times the replicas stay where they are, so that moves made by hand are not undone.
+//! At other times the operator moves no replicas, and leaves them to the cluster's balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::input::PlannerInput;
 use super::step::{ReconcileStep, RegionPlan, ReplicaMove};
 use crate::region::observation::{PlacementView, ShardView};
-use crate::region::state::RegionState;
 
 /// Maximum number of replicas that are copied at a time.
 const MAX_CONCURRENT_REPLICA_MOVES: usize = 16;
@@ -16,10 +15,17 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let PlannerInput { state, observation, .. } = input;
     let placement = observation.placement.as_ref().filter(|_| observation.deletion.is_none())?;
     let replicas = placement.replication_factor as usize;
+    // A move that the cluster makes by itself leaves the region ready. It adds a replica before it removes one.
+    let is_background_move = |shard: &ShardView| {
+        !state.needs_rebalance
+            && shard.is_changing_replicas
+            && (replicas..=replicas + 1).contains(&shard.members.len())
+    };
     let unsettled = placement
         .shards
         .iter()
         .filter(|shard| shard.is_changing_replicas || shard.members.len() != replicas)
+        .filter(|shard| !is_background_move(shard))
         .count();
     if unsettled > 0 {
         return Some(RegionPlan::wait(
@@ -30,7 +36,7 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
     if !state.needs_rebalance || !input.has_stable_membership() || input.unhealthy_member(None).is_some() {
         return None;
     }
-    let moves = choose_replica_moves(state, placement);
+    let moves = choose_replica_moves(input, placement);
     if moves.is_empty() {
         return Some(RegionPlan::save_state_without_message(
             state.with_change(|state| state.needs_rebalance = false),
@@ -41,10 +47,11 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
 }
 
 /// Chooses at most one move per shard. No move reduces the number of zones that a shard is stored in.
-fn choose_replica_moves(state: &RegionState, placement: &PlacementView) -> Vec<ReplicaMove> {
-    let nodes = state.nodes.iter().map(|node| node.id).filter(|id| !placement.draining_nodes.contains(id));
+fn choose_replica_moves(input: PlannerInput<'_>, placement: &PlacementView) -> Vec<ReplicaMove> {
+    let nodes =
+        input.state.nodes.iter().map(|node| node.id).filter(|id| !placement.draining_nodes.contains(id));
     let mut loads: BTreeMap<u32, usize> = nodes.map(|id| (id, placement.replica_count_on(id))).collect();
-    let zone = |id: u32| state.node(id).and_then(|node| node.zone.as_deref());
+    let zone = |id: u32| input.zone_of(id);
     let keeps_zones = |shard: &ShardView, from: u32, to: u32| {
         let before: BTreeSet<_> = shard.members.iter().map(|id| zone(*id)).collect();
         let after: BTreeSet<_> =

@@ -66,9 +66,15 @@ impl<'a> PlannerInput<'a> {
         self.state.nodes.iter().all(|node| node.state == NodeState::Member)
     }
 
+    /// Returns the zone that the node is pinned to, or else the one that its pod was scheduled in.
+    pub fn zone_of(self, node: u32) -> Option<&'a String> {
+        let pinned = self.state.node(node)?.zone.as_ref();
+        pinned.or_else(|| self.observation.pods.get(&node)?.scheduled_zone.as_ref())
+    }
+
     /// Returns the number of active nodes in `zone`.
     pub fn node_count_in_zone(self, zone: Option<&String>) -> usize {
-        self.state.active_nodes().filter(|node| node.zone.as_ref() == zone).count()
+        self.state.active_nodes().filter(|node| self.zone_of(node.id) == zone).count()
     }
 }
 

@@ -54,7 +54,7 @@ pub fn scale_region(input: PlannerInput<'_>) -> Option<RegionPlan> {
         let is_in_unlisted_zone = node.zone.as_ref().is_some_and(|zone| !spec.zones.contains(zone));
         let is_down = !observation.is_node_serving(node.id);
         let is_draining = placement.draining_nodes.contains(&node.id);
-        (is_draining, is_down, is_in_unlisted_zone, input.node_count_in_zone(node.zone.as_ref()), node.id)
+        (is_draining, is_down, is_in_unlisted_zone, input.node_count_in_zone(input.zone_of(node.id)), node.id)
     })?;
     let id = node.id;
     if let Some(other) = input.unhealthy_member(Some(id)).filter(|_| observation.is_node_serving(id)) {

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use meridian_types::feature_level::FeatureLevel;
+
 use super::input::{PlannerInput, holds_for_majority};
 use super::step::{ReconcileStep, RegionPlan};
 use crate::region::crd::NodeState;
@@ -36,18 +38,18 @@ pub fn record_proven_spec(input: PlannerInput<'_>) -> Option<RegionPlan> {
     })
 }
 
-/// Returns the nodes that have an older spec and can be restarted without losing their disks.
+/// Returns the nodes that have an older spec or zone, and can be restarted without losing their disks.
 fn outdated_nodes<'a>(input: PlannerInput<'a>) -> impl Iterator<Item = (u32, &'a PodView)> {
     let may_restart = input.observation.spec_error.is_none() && input.state.phase != RegionPhase::Removed;
+    let placement = input.observation.placement.as_ref();
+    let supports_zones =
+        placement.is_some_and(|placement| placement.supported_feature_level >= FeatureLevel::V0_4.number());
     input.state.nodes.iter().filter_map(move |node| {
-        let pod = input
-            .observation
-            .pods
-            .get(&node.id)
-            .filter(|pod| !pod.has_current_spec && !pod.is_terminating)?;
+        let pod = input.observation.pods.get(&node.id).filter(|pod| !pod.is_terminating)?;
+        let is_outdated = !pod.has_current_spec || (supports_zones && pod.is_ready && pod.has_outdated_zone);
         let has_disk = !input.would_lose_disk_on_restart(node.id) && !input.has_lost_disk(node);
         let is_in_cluster = matches!(node.state, NodeState::Member | NodeState::Leaving);
-        (may_restart && has_disk && is_in_cluster).then_some((node.id, pod))
+        (is_outdated && may_restart && has_disk && is_in_cluster).then_some((node.id, pod))
     })
 }
 

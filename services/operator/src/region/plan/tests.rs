@@ -95,6 +95,42 @@ fn keeps_every_shard_in_three_zones() {
 }
 
 #[test]
+fn restarts_a_node_for_its_zone_only_if_that_is_useful_and_safe() {
+    let world = running(1);
+    let mut observed = world.observe();
+    observed.pods.get_mut(&2).unwrap().has_outdated_zone = true;
+    observed.placement.as_mut().unwrap().supported_feature_level = 13;
+    assert_eq!(world.plan(&observed).action, PlannedAction::Done);
+    observed.placement.as_mut().unwrap().supported_feature_level = 14;
+    assert_eq!(world.plan(&observed).action, PlannedAction::Execute(ReconcileStep::RestartPod(2)));
+    observed.responding_nodes.remove(&3);
+    assert_eq!(world.plan(&observed).action, PlannedAction::Wait);
+}
+
+#[test]
+fn scales_down_in_the_zone_that_the_scheduler_gave_most_nodes() {
+    let mut world = running(1);
+    world.spec.nodes = 4;
+    assert_eq!(world.settle().reason, "Ready");
+    let mut observed = world.observe();
+    for (pod, zone) in observed.pods.values_mut().zip(["a", "a", "b", "c"]) {
+        pod.scheduled_zone = Some(zone.to_owned());
+    }
+    world.spec.nodes = 3;
+    assert_eq!(world.plan(&observed).message, "scaling down: node 2 is leaving");
+}
+
+#[test]
+fn stays_ready_while_the_cluster_moves_a_replica() {
+    let world = running(1);
+    let mut observed = world.observe();
+    observed.placement.as_mut().unwrap().shards[0].is_changing_replicas = true;
+    assert_eq!(world.plan(&observed).reason, "Ready");
+    observed.placement.as_mut().unwrap().shards[0].members.remove(&3);
+    assert_eq!(world.plan(&observed).reason, "Rebalancing");
+}
+
+#[test]
 fn bad_image_stops_one_node_even_if_other_pods_are_deleted() {
     let mut world = running(1);
     world.spec.image = BAD_IMAGE.to_owned();

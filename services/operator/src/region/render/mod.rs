@@ -17,8 +17,9 @@ use self::names::object_from_manifest;
 pub use self::names::{
     KAFKA_PORT, client_url, in_cluster_endpoint, join_endpoint, join_secret_name, node_name,
     operator_query_url, owned_object_metadata, owner_secret_name, peer_url, retained_object_metadata,
-    server_certificate_hosts, tls_secret_name,
+    server_certificate_hosts, tls_secret_name, zones_config_map_name,
 };
+pub use self::pod::{ZONE_LABEL, ZONE_VARIABLE};
 pub use self::seed::{ClusterSeedConfig, SeedNode};
 pub use self::services::{disruption_budget, region_services};
 use crate::region::crd::{MeridianRegion, NodeRecord, POD_REVISION_ANNOTATION};
@@ -79,8 +80,10 @@ impl NodeManifestRenderer<'_> {
         annotations.insert(POD_REVISION_ANNOTATION.to_owned(), self.pod_revision(node.id)?);
         annotations
             .insert("kubectl.kubernetes.io/default-container".to_owned(), pod::NODE_CONTAINER.to_owned());
-        let spec =
+        let mut spec =
             pod::pod_spec(self.region, node.id, node.zone.as_deref(), self.cluster_seed.is_founder(node.id));
+        // The variable is not part of the revision, so that upgrading the operator does not outdate every pod.
+        spec["containers"][0]["env"] = json!([pod::zone_variable(self.region, node.id)]);
         Ok(Pod { metadata, spec: Some(object_from_manifest(spec)), status: None })
     }
 

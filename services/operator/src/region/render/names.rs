@@ -95,6 +95,11 @@ pub fn join_endpoint(region: &MeridianRegion) -> String {
     )
 }
 
+/// The ConfigMap that has the zone of each scheduled pod, by node ID.
+pub fn zones_config_map_name(region: &MeridianRegion) -> String {
+    format!("{}-zones", region.name_any())
+}
+
 /// The host names that a node's server certificate covers. `localhost` is for `kubectl port-forward`.
 pub fn server_certificate_hosts(region: &MeridianRegion, id: u32) -> Vec<String> {
     let name = region.name_any();

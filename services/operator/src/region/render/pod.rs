@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::names::{
     ADMIN_PORT, BUCKET_CREDENTIALS_FILE, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT,
     KAFKA_PORT, MASTER_KEYS_FILE, PEER_PORT, REGISTRY_PORT, TIERING_DIR, TLS_DIR, node_name,
-    nodes_service_name, owner_secret_name, selector_labels, tls_secret_name,
+    nodes_service_name, owner_secret_name, selector_labels, tls_secret_name, zones_config_map_name,
 };
 use crate::region::crd::{DISK_FORMAT_CONTAINER, MeridianRegion};
 
@@ -15,7 +15,9 @@ pub const NODE_CONTAINER: &str = "meridian";
 const POD_USER_ID: u32 = 7401;
 const CONFIG_DIR: &str = "/etc/meridian";
 const OWNER_KEY_DIR: &str = "/etc/meridian-owner";
-const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// Sets `node.zone`. Releases before 0.4 ignore the variable, but would refuse the setting in `node.toml`.
+pub const ZONE_VARIABLE: &str = "MERIDIAN_NODE_ZONE";
 /// Time for a node to hand over its leaderships and answer the requests in progress.
 const TERMINATION_GRACE_SECONDS: u32 = 60;
 /// Time for a node to recover its volume before the liveness probe starts.
@@ -66,6 +68,12 @@ pub fn pod_spec(region: &MeridianRegion, id: u32, zone: Option<&str>, is_founder
         "containers": [node_container(region)],
         "volumes": pod_volumes(region, id, is_founder),
     })
+}
+
+/// Returns the environment variable from which the node reads its zone.
+pub fn zone_variable(region: &MeridianRegion, id: u32) -> Value {
+    let entry = json!({"name": zones_config_map_name(region), "key": id.to_string()});
+    json!({"name": ZONE_VARIABLE, "valueFrom": {"configMapKeyRef": entry}})
 }
 
 fn pod_volumes(region: &MeridianRegion, id: u32, is_founder: bool) -> Vec<Value> {

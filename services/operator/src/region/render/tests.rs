@@ -186,6 +186,17 @@ fn pod_keeps_the_operators_labels_and_its_zone() {
 }
 
 #[test]
+fn node_waits_for_its_zone_in_a_variable_that_earlier_releases_ignore() {
+    let region = region(json!({"zones": ["b"]}));
+    let spec = json!(render(&region, |renderer| renderer.pod(&node(2))).unwrap().spec);
+    let source = json!({"configMapKeyRef": {"name": "eu-zones", "key": "2"}});
+    assert_eq!(spec["containers"][0]["env"], json!([{"name": "MERIDIAN_NODE_ZONE", "valueFrom": source}]));
+    assert!(!render(&region, |renderer| renderer.node_toml(2)).unwrap().contains("zone"));
+    let hashed_spec = pod::pod_spec(&region, 2, None, false);
+    assert!(!hashed_spec.to_string().contains(ZONE_VARIABLE));
+}
+
+#[test]
 fn only_the_init_container_of_a_founder_mounts_the_owner_key() {
     let spec = |id: u32| json!(render(&region(json!({})), |renderer| renderer.pod(&node(id))).unwrap().spec);
     assert!(spec(1)["initContainers"].to_string().contains("owner"));

@@ -34,7 +34,7 @@ pub use ids::{
     Boot, ClusterUuid, DiskUuid, Incarnation, Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, Origin,
     Partition, ProducerEpoch, ProducerId, RegionId, Seq, SetVersion, ShardId, ShardNo, StreamId, TenantId,
 };
-pub use names::{NameError, RegionName, StreamName, TenantName};
+pub use names::{NameError, RegionName, StreamName, TenantName, ZoneName};
 pub use partitioner::{murmur2, partition_for_key};
 pub use principal::Principal;
 pub use priority::Priority;

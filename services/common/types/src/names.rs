@@ -133,6 +133,11 @@ macro_rules! name_newtype {
 }
 
 name_newtype!(
+    /// The name of an availability zone: a part of a region whose nodes can fail together.
+    ZoneName,
+    "zone"
+);
+name_newtype!(
     /// A stream's name, unique in its tenant.
     StreamName,
     "stream"

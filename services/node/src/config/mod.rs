@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use meridian_types::limits::DEFAULT_SHARDS;
-use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName};
+use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName, ZoneName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -117,6 +117,11 @@ pub struct NodeSection {
     /// Name of the region that this node is in.
     #[schemars(with = "String", example = &"us")]
     pub region: RegionName,
+    /// Availability zone or rack that this node is in. Replicas and voters are spread over the zones of a region.
+    /// Defaults to the environment variable `MERIDIAN_NODE_ZONE`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "Option<String>", example = &"us-east-1a")]
+    pub zone: Option<ZoneName>,
     /// Data directory. A relative path is resolved from the directory of this file.
     #[serde(default = "default_data_dir")]
     pub data: PathBuf,

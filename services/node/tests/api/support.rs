@@ -438,6 +438,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
             advertise_peer: None,
             advertise_client: None,
             advertise_kafka: None,
+            zone: None,
         },
         cluster: ClusterSection {
             uuid: ClusterUuid(uuid::Uuid::new_v4()),

@@ -13,6 +13,7 @@ pub mod reconcile;
 mod store;
 #[cfg(test)]
 mod tests_support;
+pub mod zones;
 
 pub use group::{
     BootstrapError, CatalogGroup, CatalogHandle, ConnectError, DesiredMembersFn, DiskProgress,

@@ -53,6 +53,7 @@ impl Admin {
             }),
             unreached: unreachable_addresses,
             replaces: row.replaced_node.map_or(0, |node| node.0),
+            zone: state.zones().of(row.id).map(ToString::to_string).unwrap_or_default(),
             cut_off: row.id == self.local_node().node && self.catalog().leader().is_none(),
         }
     }

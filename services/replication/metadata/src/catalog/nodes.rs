@@ -10,6 +10,7 @@ use super::reply::{CommandOutcome, Reply};
 use super::rows::{NodeRow, RegionRow};
 use super::state::Catalog;
 use crate::catalog::FeatureLevel;
+use crate::zones::{NodeZone, Zones};
 
 /// Length limit of a node address: enough for a scheme, a DNS name and a port.
 const MAX_ADDRESS_BYTES: usize = 300;
@@ -54,6 +55,23 @@ impl Catalog {
         let node = Arc::new(NodeRow { added_after_bootstrap, replaced_node: replaced_node_id, ..node });
         self.nodes.insert_mut(node.id, Arc::clone(&node));
         Ok(CommandOutcome::NodeRegistered(node))
+    }
+
+    /// The zones of the nodes of all regions.
+    pub fn zones(&self) -> &Zones {
+        &self.zones
+    }
+
+    pub(super) fn set_node_zone(&mut self, report: NodeZone) -> Reply {
+        let node = self.require_node(report.node)?;
+        self.zones.set(report);
+        Ok(CommandOutcome::NodeRegistered(node))
+    }
+
+    fn require_node(&self, id: NodeId) -> Result<Arc<NodeRow>, CatalogError> {
+        self.node(id).cloned().ok_or_else(|| {
+            catalog_error(Code::NodeNotFound, format!("node {id} does not exist; see `meridian node list`"))
+        })
     }
 
     fn check_node_id_and_disk(&self, node: &NodeRow) -> Result<(), CatalogError> {
@@ -208,12 +226,7 @@ impl Catalog {
         if self.is_node_removed(id) {
             return Ok(CommandOutcome::NodeRemoved(id));
         }
-        let Some(node) = self.node(id).cloned() else {
-            return Err(catalog_error(
-                Code::NodeNotFound,
-                format!("node {id} does not exist; see `meridian node list`"),
-            ));
-        };
+        let node = self.require_node(id)?;
         if self.nodes().all(|node| node.id == id) {
             return Err(catalog_error(
                 Code::LastNode,
@@ -221,6 +234,7 @@ impl Catalog {
             ));
         }
         self.nodes.remove_mut(&id);
+        self.zones.remove(id);
         self.removed_nodes.insert_mut(id, node.disk);
         // Forget which data the removed node held from before its region was restored, so that recovery stops waiting
         // for that data.

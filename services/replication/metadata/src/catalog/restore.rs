@@ -132,6 +132,7 @@ impl Catalog {
         for id in &restore.lost_nodes {
             if let Some(row) = self.node(*id).cloned() {
                 self.nodes.remove_mut(id);
+                self.zones.remove(*id);
                 self.removed_nodes.insert_mut(*id, row.disk);
             }
         }

@@ -35,6 +35,11 @@ impl Placement {
                 row.last_boot = row.last_boot.max(boot_number);
                 Ok(())
             }
+            PlacementChange::SetNodeZone(report) => {
+                self.require_node(report.node)?;
+                self.zones.set(report);
+                Ok(())
+            }
             PlacementChange::RemoveNode { node } => self.remove_node(node),
             PlacementChange::SetReplicationFactor { replicas } => self.set_replication_factor(replicas),
             PlacementChange::CreateShard { shard, members } => self.create_shard(shard, members),

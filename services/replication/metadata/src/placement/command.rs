@@ -3,6 +3,7 @@
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, NodeId, RegionId, SetVersion, ShardId};
 
 use super::rows::SkippedTransaction;
+use crate::zones::NodeZone;
 
 /// A batch of changes, which are applied or rejected independently and in order. Retrying a change is safe: it either
 /// succeeds again or is rejected as stale.
@@ -24,6 +25,8 @@ pub enum PlacementChange {
     UndrainNode { node: NodeId },
     /// Records that a node has started. Requires feature level 14.
     RecordBoot { node: NodeId, boot_number: Boot },
+    /// Sets or clears the zone of a node. Requires feature level 14.
+    SetNodeZone(NodeZone),
     /// Removes a drained node. Its id and disk are rejected permanently.
     RemoveNode { node: NodeId },
     /// Sets the replication factor. Replica sets adjust one node at a time.

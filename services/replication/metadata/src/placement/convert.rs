@@ -49,6 +49,7 @@ impl From<&PlacementChange> for v1::PlacementChange {
             PlacementChange::RecordBoot { node, boot_number } => {
                 Wire::RecordBoot(v1::PlacementBoot { node: node.0, boot: boot_number.0 })
             }
+            PlacementChange::SetNodeZone(report) => Wire::SetNodeZone(report.into()),
             PlacementChange::RemoveNode { node } => Wire::Remove(v1::PlacementRemove { node: node.0 }),
             PlacementChange::SetReplicationFactor { replicas } => {
                 Wire::SetReplication(v1::PlacementSetReplication { replicas: u32::from(*replicas) })
@@ -119,6 +120,10 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
             Wire::RecordBoot(record) => {
                 Self::RecordBoot { node: NodeId(record.node), boot_number: Boot(record.boot) }
             }
+            Wire::SetNodeZone(report) => Self::SetNodeZone(
+                crate::zones::NodeZone::try_from(report)
+                    .map_err(|error| malformed_error(error.to_string()))?,
+            ),
             Wire::Remove(remove) => Self::RemoveNode { node: NodeId(remove.node) },
             Wire::SetReplication(set) => {
                 Self::SetReplicationFactor { replicas: narrow_int_field("replicas", set.replicas)? }

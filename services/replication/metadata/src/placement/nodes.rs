@@ -193,6 +193,7 @@ impl Placement {
             ));
         }
         self.nodes.remove(&node);
+        self.zones.remove(node);
         self.removed_nodes.insert(node);
         self.removed_disks.insert(disk);
         Ok(())

@@ -11,6 +11,7 @@ use super::reply::PlacementError;
 use super::rows::{RegionInfo, SkippedTransaction};
 use super::state::Placement;
 use crate::machine::UnsupportedDataError;
+use crate::zones::Zones;
 
 /// Version of the [`v1::PlacementState`] layout. Adding a field keeps the version; changing a field's meaning
 /// increments it.
@@ -29,6 +30,7 @@ impl Placement {
             removed_disks: self.removed_disks.iter().map(ToString::to_string).collect(),
             shards: self.shards().map(|(id, row)| shard_to_wire(id, row)).collect(),
             skips: self.skipped_transactions().map(Into::into).collect(),
+            zones: self.zones.to_wire(),
             has_skipped: self.has_ever_skipped_transactions,
         };
         wire_state.encode_to_vec().into()
@@ -75,6 +77,7 @@ impl Placement {
                 .map(node_from_wire)
                 .collect::<Result<_, _>>()
                 .map_err(to_unsupported_error)?,
+            zones: Zones::from_wire(&wire_state.zones).map_err(|e| damaged_error(&e.to_string()))?,
             removed_nodes: wire_state.removed_nodes.into_iter().map(NodeId).collect(),
             removed_disks: wire_state
                 .removed_disks

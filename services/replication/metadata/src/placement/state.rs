@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_types::{ClusterUuid, DiskUuid, Lane, NodeId, Offset, ShardId};
 
 use super::rows::{NodeRow, NodeState, RegionInfo, ShardRow, SkippedTransaction};
+use crate::zones::Zones;
 
 /// The placement of a region. It is small, with one row per node and one per shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     pub(crate) region_info: Option<RegionInfo>,
     pub(crate) nodes: BTreeMap<NodeId, NodeRow>,
+    pub(crate) zones: Zones,
     /// The ids of removed nodes. They are never accepted again, because a returning node may store data that the region
     /// abandoned.
     pub(crate) removed_nodes: BTreeSet<NodeId>,
@@ -46,6 +48,10 @@ impl Placement {
     /// Iterates over nodes in id order.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &NodeRow)> {
         self.nodes.iter().map(|(id, row)| (*id, row))
+    }
+
+    pub fn zones(&self) -> &Zones {
+        &self.zones
     }
 
     /// Whether the node exists and is not draining.

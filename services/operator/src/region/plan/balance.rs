@@ -1,8 +1,10 @@
-//! Spreads replicas evenly after nodes were added, so that a region is ready only once it uses its new nodes.
+//! Spreads replicas evenly after nodes were added, in a cluster whose feature level has no automatic balancing.
 //!
-//! At other times the operator moves no replicas, and leaves them to the cluster's balancer.
+//! At other times the replicas stay where they are, so that moves made by hand are not undone.
 
 use std::collections::{BTreeMap, BTreeSet};
+
+use meridian_types::feature_level::FeatureLevel;
 
 use super::input::PlannerInput;
 use super::step::{ReconcileStep, RegionPlan, ReplicaMove};
@@ -15,11 +17,10 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let PlannerInput { state, observation, .. } = input;
     let placement = observation.placement.as_ref().filter(|_| observation.deletion.is_none())?;
     let replicas = placement.replication_factor as usize;
+    let has_balancer = placement.feature_level >= FeatureLevel::V0_4.number();
     // A move that the cluster makes by itself leaves the region ready. It adds a replica before it removes one.
     let is_background_move = |shard: &ShardView| {
-        !state.needs_rebalance
-            && shard.is_changing_replicas
-            && (replicas..=replicas + 1).contains(&shard.members.len())
+        has_balancer && shard.is_changing_replicas && (replicas..=replicas + 1).contains(&shard.members.len())
     };
     let unsettled = placement
         .shards
@@ -36,7 +37,8 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
     if !state.needs_rebalance || !input.has_stable_membership() || input.unhealthy_member(None).is_some() {
         return None;
     }
-    let moves = choose_replica_moves(input, placement);
+    // A move by the operator would pin the shard, which excludes it from automatic balancing.
+    let moves = if has_balancer { Vec::new() } else { choose_replica_moves(input, placement) };
     if moves.is_empty() {
         return Some(RegionPlan::save_state_without_message(
             state.with_change(|state| state.needs_rebalance = false),

@@ -121,10 +121,28 @@ fn scales_down_in_the_zone_that_the_scheduler_gave_most_nodes() {
 }
 
 #[test]
+fn leaves_replicas_to_a_cluster_that_balances_itself() {
+    let mut world = running(1);
+    world.spec.nodes = 4;
+    assert_eq!(world.settle().reason, "Ready");
+    world.state.needs_rebalance = true;
+    let mut observed = world.observe();
+    for shard in &mut observed.placement.as_mut().unwrap().shards {
+        (shard.members, shard.in_sync_members) = ([1, 2, 3].into(), [1, 2, 3].into());
+    }
+    assert!(matches!(world.plan(&observed).action, PlannedAction::Execute(ReconcileStep::MoveReplicas(_))));
+    observed.placement.as_mut().unwrap().feature_level = 14;
+    assert_eq!(decide_beyond_saves(&mut world, &observed).action, PlannedAction::Done);
+    assert!(!world.state.needs_rebalance);
+}
+
+#[test]
 fn stays_ready_while_the_cluster_moves_a_replica() {
-    let world = running(1);
+    let mut world = running(1);
     let mut observed = world.observe();
     observed.placement.as_mut().unwrap().shards[0].is_changing_replicas = true;
+    observed.placement.as_mut().unwrap().feature_level = 14;
+    world.state.feature_level = Some(14);
     assert_eq!(world.plan(&observed).reason, "Ready");
     observed.placement.as_mut().unwrap().shards[0].members.remove(&3);
     assert_eq!(world.plan(&observed).reason, "Rebalancing");

@@ -15,12 +15,12 @@ use futures::FutureExt as _;
 use meridian_connect::target::ConnectionFlags;
 use meridian_node::config::LogSection;
 use meridian_sdk::v1::Stream;
-use meridian_sdk::{Admin, ConsumeError, ConsumerOptions, Item, Reason, StartFrom};
+use meridian_sdk::{Admin, Client, ConsumeError, ConsumerOptions, Item, Reason, StartFrom};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::signals::TerminationSignals;
 use meridian_terminal::suggest::{self, HasReason as _};
 use meridian_terminal::{human, output, timestamp};
-use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp};
+use meridian_types::{Cursor, Lane, Offset, StreamId, Timestamp, ZoneName};
 
 use self::printer::{EventFormatArgs, EventPrinter};
 use crate::scope::GroupScopeArg;
@@ -82,8 +82,22 @@ pub struct Args {
     /// Fail if no node responds within this time.
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = human::parse_duration)]
     timeout: Duration,
+    /// Read from a node in this availability zone, or from any node while none is reachable. The default is
+    /// `MERIDIAN_ZONE`.
+    #[arg(long, value_name = "ZONE")]
+    zone: Option<ZoneName>,
     #[command(flatten)]
     connection: ConnectionFlags,
+}
+
+impl Args {
+    fn client(&self) -> Result<Client, CommandFailure> {
+        let client = self.connection.region_client(self.timeout)?;
+        Ok(match &self.zone {
+            Some(zone) => client.in_zone(zone.as_str()),
+            None => client,
+        })
+    }
 }
 
 /// Parses a start position: `start`, `end`, a time or a cursor.
@@ -117,12 +131,14 @@ pub fn looks_like_cursor(text: &str) -> bool {
 
 pub async fn run(args: Args) -> CommandOutcome {
     // The client logs the node's warnings, such as why tiered events are unavailable. This command reports gaps itself.
-    let level = "meridian_sdk::consumer=warn,meridian_sdk::consumer::gap_policy=off".to_owned();
+    let level =
+        "meridian_sdk::client::zone=warn,meridian_sdk::consumer=warn,meridian_sdk::consumer::gap_policy=off"
+            .to_owned();
     let _ = meridian_node::log::init(&LogSection { level, ..LogSection::default() });
     if let Some(group) = &args.group {
         return member::run(&args, group).await;
     }
-    let client = args.connection.region_client(args.timeout)?;
+    let client = args.client()?;
     let options =
         ConsumerOptions { from: args.from.clone(), timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = match args.deleted {

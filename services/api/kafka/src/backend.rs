@@ -13,6 +13,7 @@ use meridian_batch::Codec;
 use meridian_types::home::StreamHome;
 use meridian_types::{
     Cursor, Lane, NodeId, Offset, Origin, Partition, RegionName, StreamId, StreamName, TenantName, Timestamp,
+    ZoneName,
 };
 use meridian_wire::{ApiError, Reason, Rpc, v1};
 
@@ -85,6 +86,14 @@ pub trait Caller: Clone + Send + Sync + 'static {
     fn replicas(&self, _stored_lane: Lane) -> Vec<(NodeId, bool)> {
         Vec::new()
     }
+
+    /// Whether consumers may be sent to `node`: its replica of the lane is in sync, and the node is not about to leave.
+    fn is_read_replica(&self, _node: NodeId, _stored_lane: Lane) -> bool {
+        false
+    }
+
+    /// Records bytes that were sent to a consumer in another zone.
+    fn record_cross_zone_fetch(&self, _bytes: u64) {}
 
     /// Calls a unary RPC of the client API, with the same authorization, quotas and auditing as over gRPC.
     fn call_rpc<R: Rpc>(&self, request: R) -> impl Future<Output = Result<R::Response, ApiError>> + Send;
@@ -370,6 +379,7 @@ pub struct Broker {
     pub node: NodeId,
     pub host: String,
     pub port: u16,
+    pub zone: Option<ZoneName>,
 }
 
 /// A stream as the Kafka listener sees it.

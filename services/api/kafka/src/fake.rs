@@ -71,6 +71,9 @@ struct FakeCluster {
     /// Coordinator of all groups, if it is not the local node.
     remote_coordinator: Option<NodeId>,
     auto_create_topics: bool,
+    /// The zone of each broker, from node 1 on. Without any, there is one broker.
+    zones: Vec<&'static str>,
+    lagging_nodes: Vec<u32>,
     /// End of the period in which clients exceed their read quota.
     throttled_until: Option<tokio::time::Instant>,
     recorded_egress: Vec<(StreamId, u64)>,
@@ -86,6 +89,12 @@ struct FakeLaneLog {
 }
 
 impl FakeBackend {
+    /// Lists one broker for each of `zones`, in which an empty name means no zone.
+    pub fn set_zones(&self, zones: &[&'static str], lagging_nodes: &[u32]) {
+        let mut cluster = self.0.cluster.lock();
+        (cluster.zones, cluster.lagging_nodes) = (zones.to_vec(), lagging_nodes.to_vec());
+    }
+
     /// Creates a backend that accepts only this API key.
     pub fn with_key(key: &str) -> Self {
         Self(Arc::new(FakeState { api_key: Some(key.to_owned()), ..FakeState::default() }))
@@ -314,12 +323,24 @@ impl Caller for FakeCaller {
         Ok(TenantName::default())
     }
 
+    fn is_read_replica(&self, node: NodeId, _stored_lane: Lane) -> bool {
+        !self.0.cluster.lock().lagging_nodes.contains(&node.0)
+    }
+
     fn cluster_info(&self) -> ClusterInfo {
+        let mut zones = self.0.cluster.lock().zones.clone();
+        zones.resize(zones.len().max(1), "");
+        let to_broker = |(node, zone): (u32, &str)| Broker {
+            node: NodeId(node),
+            host: "localhost".to_owned(),
+            port: 9092,
+            zone: meridian_types::ZoneName::new(zone).ok(),
+        };
         ClusterInfo {
             cluster_id: "fake".to_owned(),
-            replication_factor: 1,
+            replication_factor: zones.len(),
             local_node: LOCAL_NODE,
-            brokers: vec![Broker { node: LOCAL_NODE, host: "localhost".to_owned(), port: 9092 }],
+            brokers: (LOCAL_NODE.0..).zip(zones).map(to_broker).collect(),
             region: RegionName::new("us").unwrap(),
             regions: ["eu", "us"].map(|name| RegionName::new(name).unwrap()).into(),
             auto_create_topics: self.0.cluster.lock().auto_create_topics,

@@ -236,8 +236,8 @@ impl FetchSession {
             .collect()
     }
 
-    /// Records a partition's response. Returns whether it must be sent because it has data, an error or changed
-    /// offsets.
+    /// Records a partition's response. Returns whether it must be sent because it has data, an error, a redirect or
+    /// changed offsets.
     fn record_response(&mut self, key: &PartitionKey, response: &PartitionResponse) -> bool {
         let PartitionResponse { data, records } = response;
         let Some(cached_partition) = self.partitions.get_mut(key) else { return true };
@@ -252,7 +252,10 @@ impl FetchSession {
         let current_offset_range = (!has_error).then_some((data.log_start_offset, data.high_watermark));
         let previous_range =
             std::mem::replace(&mut cached_partition.reported_offset_range, current_offset_range);
-        has_error || has_batches || previous_range != current_offset_range
+        has_error
+            || has_batches
+            || data.preferred_read_replica.0 >= 0
+            || previous_range != current_offset_range
     }
 }
 

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use crate::backend::Caller;
 use crate::coordinator::GroupRegistry;
 use crate::coordinator::share::ConnectionSessions;
+use crate::fetch::read_replica::RecentRedirects;
 use crate::fetch_sessions::FetchSessions;
 use crate::gap_notices::GapNotices;
 use crate::stamps::Stamps;
@@ -24,6 +25,7 @@ pub(crate) struct Session<C: Caller> {
     client_id: StrBytes,
     client_address: IpAddr,
     fetch_sessions: Arc<Mutex<FetchSessions>>,
+    recent_redirects: Arc<RecentRedirects>,
     share_sessions: Arc<ConnectionSessions<C>>,
     groups: Arc<GroupRegistry<C>>,
     gap_notices: GapNotices,
@@ -44,6 +46,7 @@ impl<C: Caller> Session<C> {
             client_id,
             client_address,
             fetch_sessions,
+            recent_redirects: Arc::default(),
             share_sessions,
             groups,
             gap_notices: GapNotices::default(),
@@ -75,6 +78,7 @@ impl<C: Caller> Session<C> {
             client_id: client_id.unwrap_or_default(),
             client_address: self.client_address,
             fetch_sessions: self.fetch_sessions.clone(),
+            recent_redirects: self.recent_redirects.clone(),
             share_sessions: self.share_sessions.clone(),
             groups: self.groups.clone(),
             gap_notices: self.gap_notices.clone(),
@@ -110,6 +114,10 @@ impl<C: Caller> Session<C> {
 
     pub fn fetch_sessions(&self) -> &Mutex<FetchSessions> {
         &self.fetch_sessions
+    }
+
+    pub fn recent_redirects(&self) -> &RecentRedirects {
+        &self.recent_redirects
     }
 
     /// Returns the gaps that were recently reported to this client.

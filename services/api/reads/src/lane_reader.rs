@@ -93,6 +93,27 @@ impl LaneReader<'_> {
         Box::pin(self.fill_gap(gap, remote_ranges, known_gap)).await
     }
 
+    /// Like [`Self::read`], but if no source is set, first tries a replica in this node's zone. Only batches are accepted
+    /// from it: any error, gap or end of the lane comes from the usual source.
+    pub async fn read_preferring_zone(
+        &self,
+        known_gap: &mut Option<LocalGap>,
+    ) -> Result<Option<LaneRead>, PeerError> {
+        if self.source == ReadSource::Unavailable
+            && known_gap.is_none()
+            && let Some(shard) = self.read_router.shard_of(self.lane)
+            && let Some(node) = self.read_router.region().readable_replicas(shard).zone_peer
+        {
+            let reader = LaneReader { source: ReadSource::Peer(node), remote_ranges_cache: None, ..*self };
+            if let Ok(Some((read, None))) = Box::pin(reader.read_local()).await
+                && !read.0.is_empty()
+            {
+                return Ok(Some(read));
+            }
+        }
+        self.read(known_gap).await
+    }
+
     /// Reads in this region, and also returns the gap at `start_offset`, if there is one.
     async fn read_local(&self) -> Result<Option<(LaneRead, Option<LocalGap>)>, PeerError> {
         let read = match (self.read_within_budget(self.source).await, self.remote_ranges_cache) {

@@ -187,6 +187,7 @@ impl PeerReadClient<'_> {
             let mut batches = Vec::new();
             while let Some(response) = responses.message().await? {
                 if let Some(end) = response.end {
+                    self.0.count_cross_zone_read(node, &batches);
                     // After a failback, the lane continues past segments that this node would skip.
                     if response.domain_term > self.0.catalog().state().homes().domain_revision() {
                         return Err(Status::unavailable(

@@ -34,3 +34,18 @@ pub fn choose_read_source(
     };
     leader.or(current_node).or_else(|| candidates.next()).map_or(ReadSource::Unavailable, ReadSource::Peer)
 }
+
+/// Like [`choose_read_source`], but prefers a replica in this node's zone to the leader. Use it to deliver events, but
+/// not to look up the end of a lane, which a follower learns later.
+pub fn choose_delivery_source(
+    current_source: ReadSource,
+    replicas: &ReadableReplicas,
+    excluded_nodes: &BTreeSet<NodeId>,
+) -> ReadSource {
+    match replicas.zone_peer {
+        Some(node) if !replicas.is_locally_readable && !excluded_nodes.contains(&node) => {
+            ReadSource::Peer(node)
+        }
+        _ => choose_read_source(current_source, replicas, excluded_nodes),
+    }
+}

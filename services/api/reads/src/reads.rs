@@ -8,13 +8,14 @@ use meridian_shard::LogReader;
 use meridian_storage::index::BarrierCounts;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
-use meridian_types::{Lane, Offset};
+use meridian_types::{Lane, NodeId, Offset};
 
 use crate::bucket::access::TierAccess;
 use crate::compaction_holds::CompactionHolds;
 use crate::compaction_progress::PeerPurges;
 use crate::context::NodeContext;
 use crate::erased_arc::ErasedArc;
+use crate::lane_read::LaneBatch;
 use crate::origin_ends_cache::OriginEndsCache;
 use crate::overview_state::OverviewState;
 use crate::shard_ages::FrameAgesByShard;
@@ -113,6 +114,17 @@ impl ReadRouter {
         catalog
             .compaction_horizon(lane.stream)
             .map_or(Offset::ZERO, |horizon| horizon.compact_before.next(lane.origin, lane.partition))
+    }
+
+    /// Counts batches that were read from `source`, if that node is in another zone of this region.
+    pub(crate) fn count_cross_zone_read(&self, source: NodeId, batches: &[LaneBatch]) {
+        let placement = self.region().placement();
+        let zones = placement.zones().of(self.local_node().node).zip(placement.zones().of(source));
+        if zones.is_some_and(|(local, remote)| local != remote) {
+            self.metrics()
+                .cross_zone_read_bytes
+                .inc_by(batches.iter().map(|batch| batch.batch.len() as u64).sum());
+        }
     }
 
     pub fn overview_state(&self) -> &OverviewState {

@@ -341,7 +341,7 @@ impl ProtocolSession {
             memory_budget,
             holds_memory_permit,
         };
-        let read_result = match unless_waiting_for_bucket(pin!(reader.read(&mut gap))).await {
+        let read_result = match unless_waiting_for_bucket(pin!(reader.read_preferring_zone(&mut gap))).await {
             Ok(read_result) => read_result,
             Err(wait) => {
                 bucket_waits.lock().push((lane, wait));

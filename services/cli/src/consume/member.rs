@@ -24,7 +24,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 const COMMIT_INTERVAL_WHILE_CATCHING_UP: Duration = Duration::from_secs(1);
 
 pub async fn run(args: &Args, group: &str) -> CommandOutcome {
-    let client = args.connection.region_client(args.timeout)?;
+    let client = args.client()?;
     let mut options = GroupOptions::default().start(args.from.clone()).manual_commit();
     if let Some(name) = &args.instance {
         options = options.instance(name);

@@ -164,7 +164,7 @@ impl AuthenticatedNodeBackend {
                 None => &default_address,
             };
             let HostPort { host, port } = address.parse().ok()?;
-            Some(Broker { node, host, port })
+            Some(Broker { node, host, port, zone: region.placement().zones().of(node).cloned() })
         };
         addresses.filter_map(to_broker).collect()
     }
@@ -243,6 +243,15 @@ impl Caller for AuthenticatedNodeBackend {
             .flat_map(|shard| &shard.members)
             .map(|node| (*node, region.is_live(*node)))
             .collect()
+    }
+
+    fn is_read_replica(&self, node: NodeId, stored_lane: Lane) -> bool {
+        let BackendComponents { reads, region, .. } = &self.backend.0.0;
+        reads.shard_of(stored_lane).is_some_and(|shard| region.is_read_replica(node, shard))
+    }
+
+    fn record_cross_zone_fetch(&self, bytes: u64) {
+        self.backend.0.0.reads.metrics().cross_zone_fetch_bytes.inc_by(bytes);
     }
 
     async fn call_rpc<R: Rpc>(&self, request: R) -> Result<R::Response, ApiError> {

@@ -179,7 +179,7 @@ impl Reachability {
                     && let Some(address) = remote.kafka_addresses.get(listener)
                     && let Ok(HostPort { host, port }) = address.parse::<HostPort>()
                 {
-                    brokers.push(Broker { node, host, port });
+                    brokers.push(Broker { node, host, port, zone: None });
                 }
             }
         }

@@ -1,5 +1,6 @@
 //! Finds the nodes whose replica of a shard can serve reads.
 
+use meridian_metadata::placement::NodeState;
 use meridian_shard::ReplicaProgress;
 use meridian_types::{NodeId, ShardId};
 
@@ -12,6 +13,8 @@ pub struct ReadableReplicas {
     pub is_locally_readable: bool,
     /// The leader, if it is another node and is alive.
     pub leader: Option<NodeId>,
+    /// Another node in this node's zone that leads the shard or [is in sync](Region::is_read_replica).
+    pub zone_peer: Option<NodeId>,
     /// The other live nodes of the shard's replica set, in the order in which this node tries to read from them.
     pub live_peers: Vec<NodeId>,
     /// All members, for error messages. Empty if the shard's placement is not known here.
@@ -32,12 +35,28 @@ impl Region {
             live_peers.rotate_left(rotation_offset);
         }
         let leader = row.leader().map(|elected| elected.node).filter(|leader| live_peers.contains(leader));
+        let zone_peer = leader.into_iter().chain(live_peers.iter().copied()).find(|node| {
+            placement.zones().are_same(local_node, *node)
+                && (Some(*node) == leader || self.is_read_replica(*node, shard))
+        });
         ReadableReplicas {
             is_locally_readable: self.serves_reads(shard),
             leader,
+            zone_peer,
             live_peers,
             replica_set_members: row.members.clone(),
         }
+    }
+
+    /// Whether readers may prefer `node` to the shard's leader: its replica is in sync, and the node is live and neither
+    /// draining nor stopping. Always false for a node without a zone.
+    pub fn is_read_replica(&self, node: NodeId, shard: ShardId) -> bool {
+        let placement = self.placement();
+        placement.shard(shard).is_some_and(|row| row.members.contains(&node))
+            && placement.node(node).is_some_and(|row| row.state == NodeState::Active)
+            && self.is_live(node)
+            && !self.0.stop_states.is_stopping(node)
+            && self.0.replica_lag.keeps_up(node, shard)
     }
 
     /// Returns whether the local replica can serve reads. Learners and removed replicas cannot. A replica that has lost

@@ -12,7 +12,7 @@ use meridian_storage::index::TransactionStatus;
 use meridian_types::{Cursor, Hlc, Lane, NodeId, Offset, Origin, Partition, ShardId, ShardRange};
 
 use meridian_reads::lane_read::LaneBatch;
-use meridian_reads::read_source::{ReadSource, choose_read_source};
+use meridian_reads::read_source::{ReadSource, choose_delivery_source};
 
 /// The batches of a lane read that the subscriber has not received yet, and any gap before them.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -55,6 +55,8 @@ struct ShardReadState {
     source: ReadSource,
     /// The shard's leader when the source was last chosen.
     leader: Option<NodeId>,
+    /// The replica in this node's zone when the source was last chosen.
+    zone_peer: Option<NodeId>,
     /// Nodes that failed to serve the shard.
     excluded_nodes: BTreeSet<NodeId>,
 }
@@ -145,6 +147,7 @@ impl ReadPlan {
                 end_offsets_by_partition,
                 source: ReadSource::Unavailable,
                 leader: None,
+                zone_peer: None,
                 excluded_nodes: BTreeSet::new(),
             };
             self.shards.insert(id, shard);
@@ -206,7 +209,10 @@ impl ReadPlan {
             // shard.
             shard.excluded_nodes.retain(|node| Some(*node) != replicas.leader);
         }
-        let new_source = choose_read_source(shard.source, replicas, &shard.excluded_nodes);
+        if std::mem::replace(&mut shard.zone_peer, replicas.zone_peer) != replicas.zone_peer {
+            shard.excluded_nodes.retain(|node| Some(*node) != replicas.zone_peer);
+        }
+        let new_source = choose_delivery_source(shard.source, replicas, &shard.excluded_nodes);
         if new_source == ReadSource::Unavailable {
             // No replica is left to read from, so try all nodes again at the next update.
             shard.excluded_nodes.clear();

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use meridian_types::{Incarnation, RegionId, StreamId};
 use proptest::prelude::*;
 
+use meridian_reads::read_source::choose_read_source;
+
 use super::*;
 
 const STREAM: StreamId = StreamId(7);
@@ -34,6 +36,7 @@ fn remote_replicas(leader: Option<NodeId>, others: &[NodeId]) -> ReadableReplica
     ReadableReplicas {
         is_locally_readable: false,
         leader,
+        zone_peer: None,
         live_peers: others.to_vec(),
         replica_set_members: others.to_vec(),
     }
@@ -56,6 +59,28 @@ fn batch(base: u64, event_count: u32) -> LaneBatch {
 
 fn first_offsets(new_batches: &UndeliveredBatches) -> Vec<u64> {
     new_batches.batches.iter().map(|(_, first)| first.0).collect()
+}
+
+#[test]
+fn reads_in_its_zone_and_returns_there_after_a_failure() {
+    let mut plan = ReadPlan::new(Cursor::start(STREAM));
+    plan.add_lanes(ORIGIN, SHARDS, 1);
+    let shard = plan.shards()[0];
+    let update = |plan: &mut ReadPlan, zone_peer, is_locally_readable| {
+        let replicas = ReadableReplicas {
+            is_locally_readable,
+            zone_peer,
+            ..remote_replicas(Some(NODE_A), &[NODE_A, NODE_B])
+        };
+        plan.update_source(shard, &replicas).map(|change| change.new_source)
+    };
+    assert_eq!(update(&mut plan, Some(NODE_B), false), Some(ReadSource::Peer(NODE_B)));
+    plan.on_node_lost(NODE_B);
+    assert_eq!(update(&mut plan, Some(NODE_B), false), Some(ReadSource::Peer(NODE_A)));
+    assert_eq!(update(&mut plan, None, false), None);
+    assert_eq!(update(&mut plan, Some(NODE_B), false), Some(ReadSource::Peer(NODE_B)));
+    assert_eq!(update(&mut plan, None, false), Some(ReadSource::Peer(NODE_A)), "the follower lags");
+    assert_eq!(update(&mut plan, Some(NODE_B), true), Some(ReadSource::Local));
 }
 
 #[test]
@@ -349,6 +374,7 @@ impl RegionModel {
         ReadableReplicas {
             is_locally_readable: replica_set.contains(&ReadSource::Local),
             leader,
+            zone_peer: live_peers.iter().copied().find(|node| *node == NODE_C),
             replica_set_members: live_peers.clone(),
             live_peers,
         }

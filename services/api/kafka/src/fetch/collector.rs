@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
+use kafka_protocol::messages::BrokerId;
 use kafka_protocol::messages::fetch_response::PartitionData;
 use meridian_batch::{BatchView, TransactionMarker};
 use meridian_types::{Lane, Offset, StreamId};
@@ -15,6 +16,7 @@ use meridian_wire::v1::stalled_transaction::State;
 use crate::backend::{ReadRequest, ReadResult};
 use crate::error_codes;
 use crate::fetch::aborted::AbortedTransactions;
+use crate::fetch::read_replica::Redirect;
 use crate::fetch_response::{PartitionRecords, PartitionResponse};
 use crate::topic::names::Topic;
 
@@ -57,6 +59,8 @@ pub(crate) struct PartitionReadState {
     /// Whether the requested offset has been checked against the end of the partition.
     is_fetch_offset_checked: bool,
     omits_empty_batches: bool,
+    /// The broker from which the client should fetch instead.
+    preferred_replica: Option<BrokerId>,
 }
 
 /// A requested offset beyond the partition's end as known on this node.
@@ -115,6 +119,7 @@ impl PartitionReadState {
             has_unreadable_data,
             is_fetch_offset_checked,
             omits_empty_batches: false,
+            preferred_replica: None,
         }
     }
 
@@ -210,6 +215,7 @@ impl PartitionReadState {
             .with_high_watermark(self.high_watermark.0 as i64)
             .with_last_stable_offset(self.last_stable_offset.0 as i64)
             .with_aborted_transactions(self.aborted_transactions.map(|aborted| aborted.transactions))
+            .with_preferred_read_replica(self.preferred_replica.unwrap_or(BrokerId(-1)))
             .with_log_start_offset(self.log_start_offset.0 as i64);
         PartitionResponse { data, records }
     }
@@ -255,6 +261,21 @@ impl FetchCollector {
     pub fn omit_empty_batches(&mut self) {
         for partition_read in self.partitions.iter_mut().flatten() {
             partition_read.omits_empty_batches = true;
+        }
+    }
+
+    /// Redirects the partitions that `choose` selects. Only their offsets are read, because clients discard batches that
+    /// come with a redirect.
+    pub fn redirect_partitions(&mut self, choose: impl Fn(&Topic, Lane) -> Option<Redirect>) {
+        for slot in &mut self.partitions {
+            let Ok(read) = slot else { continue };
+            match choose(&read.topic, read.lane) {
+                Some(Redirect::To(replica)) => {
+                    (read.preferred_replica, read.budget.remaining_bytes) = (Some(replica), 0)
+                }
+                Some(Redirect::RefreshMetadata) => *slot = Err(ResponseError::NotLeaderOrFollower),
+                None => {}
+            }
         }
     }
 
@@ -358,9 +379,11 @@ impl FetchCollector {
         self.partitions_with_room().any(|(_, partition_read)| partition_read.has_more_data())
     }
 
-    /// Whether the fetch can respond without waiting: a partition has an error, or no partition can take more data.
+    /// Whether the fetch can respond without waiting: a partition has an error or a redirect, or none can take more data.
     pub fn is_done(&self) -> bool {
-        self.partitions.iter().any(Result::is_err) || self.partitions_with_room().next().is_none()
+        self.partitions.iter().any(Result::is_err)
+            || self.partitions.iter().flatten().any(|read| read.preferred_replica.is_some())
+            || self.partitions_with_room().next().is_none()
     }
 
     /// Whether a partition has data that could not be read.

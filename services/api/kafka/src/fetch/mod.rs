@@ -2,6 +2,7 @@
 
 mod aborted;
 mod collector;
+pub(crate) mod read_replica;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backend::{Caller, LaneOffsets, QuotaDirection};
 use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionReadState};
+use crate::fetch::read_replica::{RecentRedirects, ReplicaSelector};
 use crate::fetch::request::{FetchOptions, may_misread_empty_batches, to_session_request};
 use crate::fetch_response::{ChunkedFetchResponse, PartitionResponse};
 use crate::fetch_sessions::{
@@ -41,9 +43,15 @@ pub(crate) async fn fetch<C: Caller>(
     version: i16,
     request: FetchRequest,
 ) -> ChunkedFetchResponse {
-    let (response, permits) =
-        handle_fetch(session.caller(), session.fetch_sessions(), &session.gap_notices(), version, request)
-            .await;
+    let (response, permits) = handle_fetch(
+        session.caller(),
+        session.fetch_sessions(),
+        session.recent_redirects(),
+        &session.gap_notices(),
+        version,
+        request,
+    )
+    .await;
     permits.into_iter().for_each(|permits| session.attach_memory_guard(permits));
     response
 }
@@ -51,12 +59,14 @@ pub(crate) async fn fetch<C: Caller>(
 async fn handle_fetch<C: Caller>(
     caller: &C,
     sessions: &Mutex<FetchSessions>,
+    recent_redirects: &RecentRedirects,
     gap_notices: &GapNotices,
     version: i16,
     request: FetchRequest,
 ) -> (ChunkedFetchResponse, MemoryPermits) {
     let options = FetchOptions::from_request(&request);
     let omits_empty_batches = may_misread_empty_batches(version, &request);
+    let selector = ReplicaSelector::new(caller, &request.rack_id, recent_redirects);
     let deadline = Instant::now() + options.max_wait;
     let start_result = sessions.lock().start_fetch(to_session_request(version, request));
     let pending_fetch = match start_result {
@@ -76,6 +86,9 @@ async fn handle_fetch<C: Caller>(
     if omits_empty_batches {
         collector.omit_empty_batches();
     }
+    if let Some(selector) = &selector {
+        collector.redirect_partitions(|topic, lane| selector.redirect(caller, topic, lane));
+    }
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
     collector
         .gap_resume_offsets()
@@ -91,6 +104,9 @@ async fn handle_fetch<C: Caller>(
     let finish_result = sessions.lock().finish_fetch(pending_fetch, responses, new_session_id());
     let mut response = match finish_result {
         Ok((id, partition_responses)) => {
+            if selector.is_some_and(|selector| selector.crosses_zones()) {
+                caller.record_cross_zone_fetch(bytes_read.values().sum());
+            }
             bytes_read.into_iter().for_each(|(stream, bytes)| caller.record_egress(stream, bytes));
             build_response(id, partition_responses)
         }

@@ -18,6 +18,7 @@ struct TestClient {
     backend: FakeBackend,
     caller: FakeCaller,
     sessions: Mutex<FetchSessions>,
+    redirects: RecentRedirects,
     lane: Lane,
 }
 
@@ -35,7 +36,13 @@ impl TestClient {
         let backend = FakeBackend::default();
         let stream = backend.create_stream("orders", 3);
         let lane = Lane { stream: stream.id, partition: Partition(0), origin: LOCAL_ORIGIN };
-        Self { caller: backend.caller(), backend, sessions: Mutex::default(), lane }
+        Self {
+            caller: backend.caller(),
+            backend,
+            sessions: Mutex::default(),
+            redirects: RecentRedirects::default(),
+            lane,
+        }
     }
 
     fn append(&self, partition: u32, values: &[&str]) {
@@ -50,7 +57,8 @@ impl TestClient {
 
     /// Returns the response as a client decodes it.
     async fn fetch_with(&self, notices: &GapNotices, version: i16, request: FetchRequest) -> FetchResponse {
-        let (response, _) = handle_fetch(&self.caller, &self.sessions, notices, version, request).await;
+        let (response, _) =
+            handle_fetch(&self.caller, &self.sessions, &self.redirects, notices, version, request).await;
         let mut bytes =
             Bytes::from(response.encode(version, 7).unwrap().concat()).slice(LENGTH_PREFIX_BYTES..);
         ResponseHeader::decode(&mut bytes, ApiKey::Fetch.response_header_version(version)).unwrap();
@@ -323,5 +331,55 @@ async fn counts_response_bytes_once_and_reports_throttle_time() {
     assert_eq!(
         client.backend.recorded_egress(),
         [(client.lane.stream, 2 * build_batch(&["a"]).len() as u64)]
+    );
+}
+
+/// Returns the preferred replica, the high watermark and the offsets of each partition.
+fn redirects_of(response: FetchResponse) -> Vec<(i32, i64, Vec<u64>)> {
+    let partitions = response.responses.into_iter().flat_map(|topic| topic.partitions);
+    partitions
+        .map(|data| (data.preferred_read_replica.0, data.high_watermark, decode_partition(data).offsets))
+        .collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn redirects_at_once_but_serves_a_client_that_returns() {
+    let (client, started_at) = (TestClient::new(), Instant::now());
+    client.backend.set_zones(&["a", "b", "c"], &[3]);
+    client.append(0, &["a"]);
+    let fetch =
+        |rack| client.fetch(fetch_request("orders", &[(0, 0)]).with_rack_id(StrBytes::from_static_str(rack)));
+    for rack in ["", "a", "c", "us", "not a zone"] {
+        assert_eq!(redirects_of(fetch(rack).await), [(-1, 1, vec![0])], "{rack}");
+    }
+    assert_eq!(redirects_of(fetch("b").await), [(2, 1, vec![])]);
+    assert_eq!(redirects_of(fetch("b").await), [(-1, 1, vec![0])]);
+    assert_eq!(started_at.elapsed(), Duration::ZERO);
+    sleep(read_replica::MIN_REDIRECT_INTERVAL).await;
+    assert_eq!(redirects_of(fetch("b").await), [(2, 1, vec![])]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn incremental_fetch_redirects_an_idle_partition_once_the_follower_is_in_sync() {
+    let client = TestClient::new();
+    client.backend.set_zones(&["a", "b"], &[2]);
+    let request = fetch_request("orders", &[(0, 0)]).with_rack_id(StrBytes::from_static_str("b"));
+    let response = client.fetch(request.clone().with_session_epoch(0)).await;
+    let request = request.with_session_id(response.session_id).with_session_epoch(1).with_topics(Vec::new());
+    assert_eq!(redirects_of(response), [(-1, 0, vec![])]);
+    client.backend.set_zones(&["a", "b"], &[]);
+    assert_eq!(redirects_of(client.fetch(request).await), [(2, 0, vec![])]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn invalid_offset_is_rejected_instead_of_redirected() {
+    let client = TestClient::new();
+    client.backend.set_zones(&["a", "b"], &[]);
+    let response =
+        client.fetch(fetch_request("orders", &[(0, 9)]).with_rack_id(StrBytes::from_static_str("b"))).await;
+    let data = &response.responses[0].partitions[0];
+    assert_eq!(
+        (data.error_code, data.preferred_read_replica.0),
+        (ResponseError::OffsetOutOfRange.code(), -1)
     );
 }

@@ -174,9 +174,14 @@ fn metadata_broker(broker: &Broker) -> MetadataResponseBroker {
         .with_port(broker.port.into())
 }
 
+/// A broker's rack is its zone, or its region if it has no zone.
 fn metadata_brokers(cluster: &ClusterInfo) -> Vec<MetadataResponseBroker> {
-    let rack = StrBytes::from_string(cluster.region.to_string());
-    cluster.brokers.iter().map(|broker| metadata_broker(broker).with_rack(Some(rack.clone()))).collect()
+    let rack = |broker: &Broker| {
+        StrBytes::from_string(
+            broker.zone.as_ref().map_or_else(|| cluster.region.to_string(), ToString::to_string),
+        )
+    };
+    cluster.brokers.iter().map(|broker| metadata_broker(broker).with_rack(Some(rack(broker)))).collect()
 }
 
 fn to_topic_name(name: &str) -> TopicName {
@@ -416,6 +421,17 @@ mod tests {
         );
         let aliases = Some(["us.bills", "us-v1.bills"].map(request_topic).to_vec());
         assert_eq!(topic_summaries(&backend, 12, aliases).await, ["us.bills 3", "us-v1.bills 3"]);
+    }
+
+    #[test]
+    fn rack_is_the_zone_or_else_the_region() {
+        let backend = FakeBackend::default();
+        backend.set_zones(&["a", ""], &[]);
+        let brokers = metadata_brokers(&backend.caller().cluster_info());
+        assert_eq!(
+            brokers.iter().map(|broker| broker.rack.as_deref()).collect::<Vec<_>>(),
+            [Some("a"), Some("us")]
+        );
     }
 
     #[tokio::test]

@@ -22,7 +22,7 @@ pub(crate) mod offsets;
 mod operations;
 mod permissions;
 pub(crate) mod producers;
-mod replicas;
+pub(crate) mod replicas;
 mod settings;
 mod stream_catalog;
 mod tiering_configs;

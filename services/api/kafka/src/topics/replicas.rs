@@ -21,12 +21,19 @@ pub(super) fn replica_count(cluster: &ClusterInfo) -> usize {
 }
 
 /// Converts a node id to a Kafka broker id.
-pub(super) fn broker_id(node: NodeId) -> BrokerId {
+pub(crate) fn broker_id(node: NodeId) -> BrokerId {
     BrokerId(i32::try_from(node.0).unwrap_or(i32::MAX))
 }
 
+/// Returns the lane whose replicas are advertised for a partition.
+pub(crate) fn stored_lane(topic: &Topic, partition: u32) -> Lane {
+    let stream = topic.stream();
+    let origin = stream.home.as_ref().map_or(topic.writer_region().origin, |home| home.origin);
+    Lane { stream: stream.id, partition: Partition(partition), origin }
+}
+
 /// A partition's leader and replicas. As in Kafka, a dead node remains a replica, although it is not listed as a broker.
-pub(super) struct PartitionReplicas {
+pub(crate) struct PartitionReplicas {
     pub error_code: i16,
     /// -1 if there is no broker.
     pub leader: BrokerId,
@@ -39,9 +46,8 @@ pub(super) struct PartitionReplicas {
 impl PartitionReplicas {
     pub fn look_up(caller: &impl Caller, topic: &Topic, partition: u32, cluster: &ClusterInfo) -> Self {
         let stream = topic.stream();
-        let origin = stream.home.as_ref().map_or(topic.writer_region().origin, |home| home.origin);
-        let lane = Lane { stream: stream.id, partition: Partition(partition), origin };
-        let members = if topic.is_internal() { Vec::new() } else { caller.replicas(lane) };
+        let members =
+            if topic.is_internal() { Vec::new() } else { caller.replicas(stored_lane(topic, partition)) };
         let leader = stream.partition_leaders.get(partition as usize).copied().flatten();
         Self::choose(members, leader.filter(|_| topic.is_written_here()), partition, cluster)
     }
@@ -101,8 +107,12 @@ mod tests {
             (vec![3], vec![], None, "0: 3 [3] [3] []"),
             (vec![], vec![], None, "5: -1 [] [] []"),
         ] {
-            let brokers =
-                live.iter().map(|node| Broker { node: NodeId(*node), host: "localhost".into(), port: 9092 });
+            let brokers = live.iter().map(|node| Broker {
+                node: NodeId(*node),
+                host: "localhost".into(),
+                port: 9092,
+                zone: None,
+            });
             let cluster =
                 ClusterInfo { brokers: brokers.collect(), ..FakeBackend::default().caller().cluster_info() };
             let members = members.iter().map(|node| (NodeId(*node), live.contains(node))).collect();

@@ -16,6 +16,7 @@ mod routes;
 mod state;
 mod stubs;
 mod targeted;
+mod zone;
 
 use std::future::Future;
 use std::net::IpAddr;
@@ -55,6 +56,8 @@ pub(crate) use self::stubs::{
     MAX_MESSAGE_BYTES, event_client, event_client_with_service, group_client, queue_client, stream_client,
 };
 pub(crate) use self::targeted::{ClusterClient, TargetNodes, cluster_client};
+use self::zone::ZoneLocator;
+pub(crate) use self::zone::ZoneNode;
 use crate::error::ambiguous_tenant_error;
 use crate::node_errors::NodeErrors;
 use crate::shell::MAX_CONFIGURED_DURATION;
@@ -85,6 +88,7 @@ pub struct Client {
     recorder: Option<Recorder>,
     /// The time limit of each call, including its retries. It replaces `retry_for`.
     call_timeout: Option<Duration>,
+    pub(crate) zone_locator: Option<Arc<ZoneLocator>>,
 }
 
 struct Inner {
@@ -169,7 +173,7 @@ impl Client {
             use_principal_tenant: AtomicBool::new(false),
             principal_tenant: OnceCell::new(),
         };
-        Ok(Self { inner: Arc::new(inner), recorder: None, call_timeout: None })
+        Ok(Self { inner: Arc::new(inner), recorder: None, call_timeout: None, zone_locator: None })
     }
 
     /// Authenticates all later calls with an API key, including calls by clones of this client.
@@ -234,6 +238,22 @@ impl Client {
         self
     }
 
+    /// Makes consumers and group members read from a node whose `node.zone` is `zone`, to avoid traffic between zones.
+    /// While no such node is reachable at its advertised address, they read from any node.
+    ///
+    /// An empty name means no zone. The zone is ignored if [`ClientOptions::discover`] is off.
+    #[must_use]
+    #[doc(alias = "client.rack")]
+    pub fn in_zone(self, zone: &str) -> Self {
+        let has_zone = !zone.is_empty() && self.inner.options.discover;
+        Self { zone_locator: has_zone.then(|| Arc::new(ZoneLocator::new(zone))), ..self }
+    }
+
+    /// Returns the node in the client's zone, if one is known.
+    pub(crate) fn zone_node(&self) -> Option<ZoneNode> {
+        self.zone_locator.as_ref()?.node(self)
+    }
+
     /// Returns the tenant whose streams this client uses.
     ///
     /// # Errors
@@ -265,7 +285,8 @@ impl Client {
 
     /// Like [`Client::with_options`], but also with different endpoints, which are separated by commas.
     pub(crate) fn with_endpoints(&self, endpoints: &str, options: ClientOptions) -> Result<Self, SdkError> {
-        let mut new_client = Self::connect(vec![endpoints.to_owned()], options)?;
+        let zone = self.zone_locator.as_ref().map_or("", |locator| locator.zone.as_str());
+        let mut new_client = Self::connect(vec![endpoints.to_owned()], options)?.in_zone(zone);
         new_client.recorder.clone_from(&self.recorder);
         let (tls, scheme, in_process) = {
             let state = self.inner.state.lock();
@@ -427,14 +448,27 @@ impl Client {
     /// consumer grants `credit_bytes` of credit, all that the server sends then fits in the client's buffers, so a
     /// slow reader never ties up server memory.
     pub(crate) fn dedicated_channel_with_window(&self, node: NodeIndex, credit_bytes: u64) -> Channel {
+        let (endpoint, connect_error) = {
+            let state = self.inner.state.lock();
+            let NodeConnection { endpoint, connect_error, .. } = &state.connections[node.0];
+            (endpoint.clone(), connect_error.clone())
+        };
+        self.channel_with_window(endpoint, &connect_error, credit_bytes)
+    }
+
+    fn channel_with_window(
+        &self,
+        endpoint: Endpoint,
+        connect_error: &SharedConnectError,
+        credit_bytes: u64,
+    ) -> Channel {
         let doubled_bytes = u32::try_from(credit_bytes).unwrap_or(MAX_HTTP2_WINDOW_BYTES).saturating_mul(2);
         let window_bytes = doubled_bytes
             .saturating_add(MAX_MESSAGE_BYTES as u32)
             .clamp(HTTP2_WINDOW_BYTES, MAX_HTTP2_WINDOW_BYTES);
         let connection = {
             let state = self.inner.state.lock();
-            let NodeConnection { endpoint, connect_error, .. } = &state.connections[node.0];
-            let endpoint = endpoint.clone().initial_stream_window_size(window_bytes);
+            let endpoint = endpoint.initial_stream_window_size(window_bytes);
             LazyConnection::new(
                 &endpoint.initial_connection_window_size(window_bytes),
                 state.transport_settings(),

@@ -21,7 +21,7 @@ use tonic::Status;
 pub use self::gap_policy::{GapError, GapPolicy, NextError};
 pub use self::latest::Latest;
 use self::resume::{BatchAction, ReadPosition};
-use self::subscription::Subscription;
+use self::subscription::{Source, Subscription};
 use crate::client::Client;
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
@@ -425,6 +425,18 @@ impl Consumer {
                 tokio::time::sleep_until(retry_at).await;
                 self.retry_at = None;
             }
+            if let Some(locator) = &self.client.zone_locator {
+                if self.subscription.is_none() {
+                    locator.wait_for_first_lookup(&self.client).await;
+                }
+                // A latest-by-key subscription stays where it is, because another node would repeat its scan.
+                self.subscription.take_if(|subscription| {
+                    matches!(subscription.node, Source::Any(_))
+                        && subscription.has_responded
+                        && !self.delivers_only_latest_per_key
+                        && locator.node(&self.client).is_some()
+                });
+            }
             let subscription = match &mut self.subscription {
                 Some(subscription) => subscription,
                 None => self.subscription.insert(Subscription::open(
@@ -456,7 +468,9 @@ impl Consumer {
                 Some(Ok(message)) => {
                     if !subscription.has_responded {
                         subscription.has_responded = true;
-                        self.client.mark_healthy(subscription.node);
+                        if let Source::Any(node) = subscription.node {
+                            self.client.mark_healthy(node);
+                        }
                     }
                     self.failing_since = None;
                     self.backoff.reset();
@@ -621,7 +635,7 @@ impl Consumer {
                     "subscription interrupted"
                 );
                 if let Some(node) = node {
-                    self.client.on_call_failed(node, Some(&fault));
+                    node.on_failure(&self.client, &fault);
                 }
                 let remaining_time = self.options.timeout - time_failing;
                 let retry_delay = self

@@ -4,8 +4,9 @@ use std::pin::Pin;
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use meridian_types::{StreamId, Timestamp};
-use meridian_wire::v1;
+use meridian_wire::fault::CallFailure;
 use meridian_wire::v1::subscribe_request::Request;
+use meridian_wire::{Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -14,13 +15,32 @@ use tonic::codegen::http::HeaderValue;
 
 use super::resume::ReadPosition;
 use crate::StartFrom;
-use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, event_client};
+use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES, NodeIndex, ZoneNode, event_client};
 
 /// Maximum queued credit messages. Credit that does not fit is added to the next message.
 const MAX_QUEUED_CREDIT_MESSAGES: usize = 16;
 
+/// The node that serves a subscription.
+pub(super) enum Source {
+    InZone(ZoneNode),
+    Any(NodeIndex),
+}
+
+impl Source {
+    pub fn on_failure(&self, client: &Client, fault: &CallFailure) {
+        match (self, fault) {
+            (Self::Any(node), _) => client.on_call_failed(*node, Some(fault)),
+            // The client has a newer key or token, so the node is not at fault.
+            (Self::InZone(_), CallFailure::Retryable { reason: Some(Reason::Unauthenticated), .. }) => {}
+            (Self::InZone(node), _) => {
+                client.zone_locator.iter().for_each(|locator| locator.mark_failed(node))
+            }
+        }
+    }
+}
+
 pub(super) struct Subscription {
-    pub node: NodeIndex,
+    pub node: Source,
     pub responses: Pin<Box<dyn Stream<Item = Result<v1::SubscribeResponse, Status>> + Send>>,
     pub requests: mpsc::Sender<v1::SubscribeRequest>,
     pub liveness: LivenessMonitor,
@@ -42,8 +62,11 @@ impl Subscription {
         initial_purge_generation: u64,
         credit_bytes: u64,
     ) -> Self {
-        let node = client.current_node();
-        let channel = client.dedicated_channel_with_window(node, credit_bytes);
+        let node = client.zone_node().map_or_else(|| Source::Any(client.current_node()), Source::InZone);
+        let channel = match &node {
+            Source::InZone(node) => node.channel(client, credit_bytes),
+            Source::Any(node) => client.dedicated_channel_with_window(*node, credit_bytes),
+        };
         let (liveness, authorization) = (LivenessMonitor::new(channel.clone()), channel.authorization());
         let (requests, outgoing) = mpsc::channel(MAX_QUEUED_CREDIT_MESSAGES);
         let subscribe_start = v1::SubscribeStart {

@@ -25,6 +25,8 @@ use crate::options::ClientOptions;
 const CLUSTER_VAR: &str = "MERIDIAN_CLUSTER";
 const ENDPOINT_VAR: &str = "MERIDIAN_ENDPOINT";
 const CONTEXT_VAR: &str = "MERIDIAN_CONTEXT";
+/// The environment variable that provides the default for [`Client::in_zone`].
+const ZONE_VAR: &str = "MERIDIAN_ZONE";
 
 /// The cluster to connect to and the credentials to use.
 ///
@@ -59,7 +61,7 @@ pub struct Settings {
 
 impl Settings {
     /// Creates a client, like [`Client::connect`]. If these settings have no `tenant` and `options.tenant` is not
-    /// `default`, the client uses `options.tenant`.
+    /// `default`, the client uses `options.tenant`. `MERIDIAN_ZONE` sets [the client's zone](Client::in_zone).
     ///
     /// # Errors
     /// Fails if no cluster or region is specified, the settings contradict each other, or a file cannot be read.
@@ -133,6 +135,7 @@ impl ResolvedSettings {
     pub fn connect(&self, endpoints: Vec<String>, options: ClientOptions) -> Result<Client, SettingsError> {
         let options = ClientOptions { tenant: self.tenant.clone().unwrap_or_default(), ..options };
         let client = self.credentials.apply(Client::connect(endpoints, options)?)?;
+        let client = client.in_zone(&env_var(ZONE_VAR).unwrap_or_default());
         // An anonymous client has no grants, so it has no tenant of its own to look up.
         let uses_own_tenant = self.tenant.is_none() && self.credentials.has_identity();
         Ok(if uses_own_tenant { client.in_own_tenant() } else { client })

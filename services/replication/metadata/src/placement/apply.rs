@@ -45,6 +45,7 @@ impl Placement {
             PlacementChange::CreateShard { shard, members } => self.create_shard(shard, members),
             PlacementChange::RemoveShard(shard) => {
                 self.shards.remove(&shard);
+                self.pinned_shards.remove(&shard);
                 Ok(())
             }
             PlacementChange::BeginEpoch { shard, epoch } => self.begin_epoch(shard, epoch),
@@ -67,6 +68,7 @@ impl Placement {
                 self.begin_replica_move(shard, from_node, to_node)
             }
             PlacementChange::CancelReplicaMove { shard } => self.cancel_replica_move(shard),
+            PlacementChange::Balancing(change) => self.apply_balancing_change(change),
             PlacementChange::PutSkippedTransaction(skip) => {
                 self.put_skipped_transaction(skip);
                 Ok(())

@@ -2,6 +2,7 @@
 
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, NodeId, RegionId, SetVersion, ShardId};
 
+use super::balancing::BalancingChange;
 use super::rows::SkippedTransaction;
 use crate::zones::NodeZone;
 
@@ -98,6 +99,8 @@ pub enum PlacementChange {
     },
     /// Cancels a [`PlacementChange::MoveReplica`].
     CancelReplicaMove { shard: ShardId },
+    /// Requires feature level 14.
+    Balancing(BalancingChange),
     /// Creates or updates the record of a skipped transaction: an open transaction of another region for which readers
     /// no longer wait.
     PutSkippedTransaction(SkippedTransaction),

@@ -100,6 +100,7 @@ impl From<&PlacementChange> for v1::PlacementChange {
                     restorer: restorer.0,
                 })
             }
+            PlacementChange::Balancing(change) => Wire::Balancing((*change).into()),
             PlacementChange::RemoveShard(shard) => Wire::RemoveShard((*shard).into()),
             PlacementChange::PutSkippedTransaction(skip) => Wire::PutSkip(skip.into()),
             PlacementChange::RemoveSkippedTransaction(skip) => Wire::ForgetSkip(skip.into()),
@@ -167,6 +168,7 @@ impl TryFrom<v1::PlacementChange> for PlacementChange {
                 members: nodes_from_wire(restore.members),
                 restorer: NodeId(restore.restorer),
             },
+            Wire::Balancing(change) => Self::Balancing(change.try_into()?),
             Wire::RemoveShard(shard) => Self::RemoveShard(shard_from_wire_ref(Some(shard))?),
             Wire::PutSkip(skip) => Self::PutSkippedTransaction(skip.try_into()?),
             Wire::ForgetSkip(skip) => Self::RemoveSkippedTransaction(skip.try_into()?),

@@ -4,6 +4,7 @@
 //! are validated here against the state alone. A command is a batch whose changes succeed or fail independently.
 
 mod apply;
+mod balancing;
 mod command;
 mod convert;
 mod convert_rows;
@@ -19,6 +20,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
+pub use balancing::BalancingChange;
 pub use command::{BootstrapPlacement, Command, JoinRequest, PlacementChange};
 pub use machine::reply_from_bytes;
 pub use reply::{ChangeOutcome, PlacementError, PlacementErrorCode, Reply};

@@ -45,7 +45,7 @@ pub struct ElectedLeader {
     pub boot_number: Boot,
 }
 
-/// An operator's request to move a replica.
+/// A request to move a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicaMove {
     /// The member to replace.
@@ -72,7 +72,7 @@ pub struct ShardRow {
     pub latest_epoch: LeaderEpoch,
     /// The last elected leader. Superseded if [`ShardRow::latest_epoch`] is higher.
     pub last_elected_leader: Option<ElectedLeader>,
-    /// A replica move that an operator requested and that has not finished.
+    /// A replica move that an operator or the balancer requested and that has not finished.
     pub pending_move: Option<ReplicaMove>,
     /// During a restore: the member that collects the surviving frames. No other node can be elected until a majority
     /// of the members has its log.

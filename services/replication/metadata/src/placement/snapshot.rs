@@ -5,7 +5,7 @@ use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId};
 use meridian_wire::v1;
 use prost::Message as _;
 
-use super::convert::{narrow_int_field, parse_uuid};
+use super::convert::{narrow_int_field, parse_uuid, shard_from_wire_ref};
 use super::convert_rows::{node_from_wire, node_to_wire, shard_from_wire, shard_to_wire};
 use super::reply::PlacementError;
 use super::rows::{RegionInfo, SkippedTransaction};
@@ -32,6 +32,8 @@ impl Placement {
             skips: self.skipped_transactions().map(Into::into).collect(),
             zones: self.zones.to_wire(),
             has_skipped: self.has_ever_skipped_transactions,
+            balancing_paused: self.is_balancing_paused,
+            pinned_shards: self.pinned_shards.iter().map(|shard| (*shard).into()).collect(),
         };
         wire_state.encode_to_vec().into()
     }
@@ -89,6 +91,13 @@ impl Placement {
                 .shards
                 .into_iter()
                 .map(shard_from_wire)
+                .collect::<Result<_, _>>()
+                .map_err(to_unsupported_error)?,
+            is_balancing_paused: wire_state.balancing_paused,
+            pinned_shards: wire_state
+                .pinned_shards
+                .into_iter()
+                .map(|shard| shard_from_wire_ref(Some(shard)))
                 .collect::<Result<_, _>>()
                 .map_err(to_unsupported_error)?,
             has_ever_skipped_transactions: wire_state.has_skipped || !wire_state.skips.is_empty(),

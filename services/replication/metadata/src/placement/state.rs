@@ -23,6 +23,9 @@ pub struct Placement {
     /// Whether any transaction was ever skipped. It remains set after the last record is removed, because the Raft log
     /// may still contain changes that older builds cannot apply.
     pub(crate) has_ever_skipped_transactions: bool,
+    pub(crate) is_balancing_paused: bool,
+    /// Shards that an operator has moved, and whose replicas the balancer therefore leaves in place.
+    pub(crate) pinned_shards: BTreeSet<ShardId>,
 }
 
 impl Placement {

@@ -55,6 +55,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::CreateStream(CreateStream { settings, .. })
         | CatalogChange::UpdateStream(UpdateStream { settings, .. }) => settings.required_feature_level(),
         CatalogChange::RestoreStream(_) | CatalogChange::AdvanceHorizons(_) => FeatureLevel::V0_4,
+        CatalogChange::SetNodeZone(_) => FeatureLevel::V0_4,
         CatalogChange::TrimStream(_) => FeatureLevel::Retention,
         CatalogChange::RecordTrimTimes(times) if !times.anchors.is_empty() => FeatureLevel::V0_4,
         CatalogChange::RecordTrimTimes(_) => FeatureLevel::V0_3,
@@ -192,6 +193,7 @@ impl Catalog {
             CatalogChange::RaiseShardEra(shard) => {
                 super::eras::raise_shard_era(self, shard).map(|()| CommandOutcome::ShardSetsChanged(true))
             }
+            CatalogChange::SetNodeZone(zone) => self.set_node_zone(zone),
             CatalogChange::RemoveNode(id) => self.remove_node(id),
             CatalogChange::BeginRegionRestore(pending) => self.begin_region_restore(pending),
             CatalogChange::RestoreRegion(restore) => self.restore_region(restore),

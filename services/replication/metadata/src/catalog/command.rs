@@ -78,6 +78,8 @@ pub enum CatalogChange {
     ShardSets(ShardSetChange),
     /// Adds a node, or updates a known node's addresses and feature level.
     RegisterNode(NodeRow),
+    /// Sets or clears the zone of a node.
+    SetNodeZone(crate::zones::NodeZone),
     /// Removes a node that no shard needs any more. Its id and disk are rejected permanently.
     RemoveNode(NodeId),
     /// Moves the lanes of a restored shard to their next era, so that lost offsets are not used again.

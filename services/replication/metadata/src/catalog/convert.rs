@@ -69,6 +69,7 @@ impl From<&Command> for v1::CatalogCommand {
                 WireChange::RegisterNode(v1::CatalogRegisterNode { node: Some(node.into()) })
             }
             CatalogChange::RaiseShardEra(shard) => WireChange::RaiseShardEra((*shard).into()),
+            CatalogChange::SetNodeZone(zone) => WireChange::SetNodeZone(zone.into()),
             CatalogChange::RemoveNode(id) => WireChange::RemoveNode(v1::CatalogRemoveNode { id: id.0 }),
             CatalogChange::BeginRegionRestore(pending) => WireChange::BeginRegionRestore(pending.into()),
             CatalogChange::RestoreRegion(restore) => WireChange::RestoreRegion(restore.into()),
@@ -147,6 +148,9 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::RaiseShardEra(shard) => CatalogChange::RaiseShardEra(
                 meridian_types::ShardId::try_from(&shard)
                     .map_err(|error| malformed_error(error.to_string()))?,
+            ),
+            WireChange::SetNodeZone(zone) => CatalogChange::SetNodeZone(
+                crate::zones::NodeZone::try_from(zone).map_err(|error| malformed_error(error.to_string()))?,
             ),
             WireChange::RemoveNode(remove) => CatalogChange::RemoveNode(NodeId(remove.id)),
             WireChange::BeginRegionRestore(pending) => CatalogChange::BeginRegionRestore(pending.try_into()?),

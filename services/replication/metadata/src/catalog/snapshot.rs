@@ -39,6 +39,7 @@ impl Catalog {
             tenants: self.tenants.values().map(|row| row.as_ref().into()).collect(),
             streams: self.streams.values().map(|row| row.as_ref().into()).collect(),
             next_stream_id: self.next_stream_id,
+            zones: self.zones.to_wire(),
             next_tenant_id: self.next_tenant_id,
             answered: self
                 .recent_replies
@@ -95,6 +96,7 @@ impl Catalog {
             feature_level: state.feature_level,
             revision: state.revision,
             next_stream_id: state.next_stream_id,
+            zones: crate::zones::Zones::from_wire(&state.zones).map_err(|e| damaged_error(&e.to_string()))?,
             next_tenant_id: state.next_tenant_id,
             first_stream_compacted_by_default: state.first_stream_compacted_by_default,
             ..Self::default()

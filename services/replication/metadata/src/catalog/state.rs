@@ -46,6 +46,7 @@ pub struct Catalog {
     pub(crate) revision: u64,
     pub(crate) regions: RedBlackTreeMapSync<RegionId, Arc<RegionRow>>,
     pub(crate) nodes: RedBlackTreeMapSync<NodeId, Arc<NodeRow>>,
+    pub(crate) zones: crate::zones::Zones,
     /// The ids and disks of removed nodes. They are never accepted again, because a returning node may store data that
     /// its region abandoned.
     pub(crate) removed_nodes: RedBlackTreeMapSync<NodeId, DiskUuid>,

@@ -2,6 +2,7 @@
 
 mod replacement;
 pub mod show;
+mod zones;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -154,6 +155,8 @@ struct NodeRow {
     /// `None` if the node has no name.
     name: Option<String>,
     region: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    zone: String,
     endpoint: String,
     #[serde(rename = "disk")]
     disk_uuid: String,
@@ -393,6 +396,11 @@ async fn list_nodes(args: ListNodesArgs) -> CommandOutcome {
         return Ok(CommandExitCode::Ok);
     }
     output::print_text(render_page(&rows, &names).as_str())?;
+    if rows.iter().any(|row| !row.zone.is_empty())
+        && let Some(region) = regions.iter().find(|region| region.name == topologies[0].region)
+    {
+        output::print_text(zones::render_zone_survival(&region.admin).await.as_str())?;
+    }
     for (_, text) in errors {
         output::print_line(format_args!("cannot get the state of the nodes in {text}"))?;
     }
@@ -410,16 +418,20 @@ fn render_page(rows: &[NodeRow], names: &NodeNames) -> TextPage {
     let mut add_row = |node: &str, region: &str, state: &str, endpoint: &str, disk: &str, name: &str| {
         page.append_line(format_args!("{node:>5} {region:<10} {state} {endpoint:<28} {disk:<36} {name}"))
     };
-    add_row("NODE", "REGION", "STATE     ", "ENDPOINT", "DISK", "NAME");
+    let has_zones = rows.iter().any(|row| !row.zone.is_empty());
+    let last_columns =
+        |name: &str, zone: &str| if has_zones { format!("{name:<10} {zone}") } else { name.to_owned() };
+    add_row("NODE", "REGION", "STATE     ", "ENDPOINT", "DISK", &last_columns("NAME", "ZONE"));
     for row in rows {
         let name = row.name.as_deref().unwrap_or("-");
+        let zone = if row.zone.is_empty() { "-" } else { row.zone.as_str() };
         add_row(
             &row.node.to_string(),
             &row.region,
             &row.render_state_column(),
             &row.endpoint,
             &row.disk_uuid,
-            name,
+            &last_columns(name, zone),
         );
     }
     for row in rows {
@@ -458,6 +470,7 @@ impl NodeRow {
             name: names.get(node.id).map(str::to_owned),
             region: node.region.clone(),
             endpoint: node.endpoint.clone(),
+            zone: node.zone.clone(),
             disk_uuid: node.disk_uuid.clone(),
             state: node_state_name(node),
             is_live: node.live,

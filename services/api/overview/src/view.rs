@@ -36,6 +36,7 @@ impl RegionReport {
             // Mark the nodes' liveness as unknown, because nodes that were live in the stale report may have died
             // since.
             region.nodes.iter_mut().flat_map(|node| &mut node.node).for_each(|node| node.live = None);
+            region.zone_survival = None;
         }
         region
     }

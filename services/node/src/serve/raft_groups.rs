@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, RegionRow};
+use meridian_metadata::zones::NodeZone;
 use meridian_metadata::{
     CatalogGroup, FatalErrorHandler, PeerChannels, PlacementGroup, PlacementHandle,
     RaftGroupConfig as RaftConfig, RaftRouter,
@@ -18,8 +19,8 @@ use meridian_mirror::{DurableMarks, NodeIdentity};
 use meridian_region::{
     BootstrapError, BootstrapPlan, CatalogBackedShardCatalog, ClusterAccess, Founder, RegionAgent,
     RegionConfig, announce_cluster_to_founders, build_peer_validator, join_cluster, join_region,
-    reconcile_catalog_members, reconcile_nodes, report_feature_level, run_auto_restore, run_region_restores,
-    wait_until_removed_or_superseded,
+    reconcile_catalog_members, reconcile_nodes, report_feature_level, report_zone, run_auto_restore,
+    run_region_restores, wait_for_zone_report, wait_until_removed_or_superseded,
 };
 use meridian_types::feature_level::MAX_FEATURE_LEVEL;
 use meridian_types::{Clock, DiskUuid, Origin};
@@ -219,6 +220,8 @@ impl RaftGroups {
         // Report this node's feature level before joining the region. A region that has let its readers skip a stalled
         // Kafka transaction admits only nodes whose feature level is high enough.
         self.tasks.spawn(report_feature_level(node.local_node.node, catalog.clone(), clock.clone()));
+        let zone = NodeZone { node: node.local_node.node, zone: node.config.node.zone.clone() };
+        self.tasks.spawn(report_zone(zone.clone(), catalog.clone(), placement.clone(), clock.clone()));
         if is_witness(catalog) {
             // A witness has no placement group. It is ready whenever the catalog has a leader.
             wait_reason.set(Some("this witness cannot reach the catalog's leader".to_owned()));
@@ -226,6 +229,7 @@ impl RaftGroups {
         }
         wait_reason.set(Some(format!("waiting for a majority of the nodes of region {region}")));
         join_region(&bootstrap_plan, &node.local_node, catalog, &placement).await?;
+        wait_for_zone_report(&zone, catalog, &placement).await;
         wait_reason.set(None);
         Ok(())
     }

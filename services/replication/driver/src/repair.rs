@@ -1,5 +1,5 @@
-//! Repairs shards' replica sets by replacing dead, draining and moved replicas, one at a time. The new replica catches
-//! up as a learner and joins before the old one leaves, so the set never shrinks below its original size.
+//! Repairs shards' replica sets by replacing dead, draining, moved and badly spread replicas, one at a time. The new
+//! replica catches up as a learner and joins before the old one leaves, so the set never shrinks below its original size.
 
 use std::collections::BTreeMap;
 
@@ -89,7 +89,9 @@ impl PlacementDriver {
                 if plan.changing_shard_count >= self.config.max_concurrent_replica_set_changes {
                     return;
                 }
-                let Some(node) = target_node.or_else(|| self.least_loaded_node(ctx, plan)) else { return };
+                let Some(node) = target_node.or_else(|| self.best_new_member(ctx, plan, |_| true)) else {
+                    return;
+                };
                 if !self.can_take_replica(placement, node, now) {
                     return;
                 }
@@ -149,7 +151,10 @@ impl PlacementDriver {
         if row.members.contains(&target_node) {
             return RepairAction::RemoveReplica(from_node);
         }
-        if !placement.is_node_active(target_node)
+        let harms_spread = self.can_take_replica(placement, from_node, now)
+            && !placement.zones().move_keeps_spread(&row.members, from_node, target_node);
+        if harms_spread
+            || !placement.is_node_active(target_node)
             || self.liveness.is_disk_full(target_node)
             || self.liveness.is_dead_for(target_node, self.config.dead_learner_timeout, now)
         {
@@ -178,7 +183,11 @@ impl PlacementDriver {
         }
         let needs_replica = row.members.len() < target_replicas
             || row.members.iter().any(|node| self.must_be_replaced(ctx, *node));
-        if needs_replica { RepairAction::AddReplica(None) } else { RepairAction::Nothing }
+        if needs_replica {
+            return RepairAction::AddReplica(None);
+        }
+        self.zone_repair_target(ctx, plan)
+            .map_or(RepairAction::Nothing, |node| RepairAction::AddReplica(Some(node)))
     }
 
     fn must_be_replaced(&self, ctx: ShardContext<'_>, node: NodeId) -> bool {
@@ -188,7 +197,7 @@ impl PlacementDriver {
 
     /// If `shard` belongs to a past incarnation of this region, returns the shard with the same number in the current
     /// incarnation.
-    fn current_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
+    pub(super) fn current_incarnation_shard(&self, shard: ShardId) -> Option<ShardId> {
         let origin = self.config.local_origin.filter(|home| shard.origin.is_past(*home))?;
         Some(ShardId { origin, ..shard })
     }
@@ -310,7 +319,7 @@ impl PlacementDriver {
     }
 
     /// Chooses the member to remove from an oversized set: a draining one, else the longest dead, else the most loaded
-    /// non-leader.
+    /// non-leader of the largest zone.
     fn member_to_remove(&self, ctx: ShardContext<'_>, report: LeaderReport, plan: &mut StepPlan) -> NodeId {
         let ShardContext { placement, shard, row, now } = ctx;
         let replicas_per_node = replica_counts(placement, plan);
@@ -324,6 +333,7 @@ impl PlacementDriver {
                 placement.is_node_active(*node),
                 is_live,
                 if is_live { Timestamp(0) } else { self.liveness.last_heartbeat_at(*node) },
+                std::cmp::Reverse(placement.zones().peer_count(&row.members, *node)),
                 reports_leadership,
                 is_moving_away,
                 std::cmp::Reverse(replicas_per_node.get(node).copied().unwrap_or(0)),
@@ -333,16 +343,28 @@ impl PlacementDriver {
         row.members.iter().copied().min_by_key(removal_rank_of).unwrap_or_default()
     }
 
-    /// The node with the fewest replicas among those that can take one.
-    fn least_loaded_node(&self, ctx: ShardContext<'_>, plan: &mut StepPlan) -> Option<NodeId> {
+    /// Chooses among the eligible nodes that can take a replica: by zone, and then the one with the fewest replicas.
+    pub(super) fn best_new_member(
+        &self,
+        ctx: ShardContext<'_>,
+        plan: &mut StepPlan,
+        is_eligible: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         let ShardContext { placement, shard, row, now } = ctx;
+        let skew_with = |node: NodeId| {
+            let staying = row.members.iter().copied().filter(|member| !self.must_be_replaced(ctx, *member));
+            placement.zones().skew(&staying.chain([node]).collect::<Vec<_>>())
+        };
         let replicas_per_node = replica_counts(placement, plan);
         placement
             .nodes()
             .map(|(id, _)| id)
-            .filter(|id| !row.members.contains(id) && self.can_take_replica(placement, *id, now))
+            .filter(|id| {
+                !row.members.contains(id) && is_eligible(*id) && self.can_take_replica(placement, *id, now)
+            })
             .min_by_key(|id| {
                 (
+                    skew_with(*id),
                     replicas_per_node.get(id).copied().unwrap_or(0),
                     std::cmp::Reverse(node_rank_for_shard(NodeRankingPurpose::Replica, shard, *id)),
                 )

@@ -62,15 +62,19 @@ impl Zones {
 
     /// Whether `members` would be spread better if `node` replaced one of the members in their largest zone.
     pub fn improves_spread(&self, members: &[NodeId], node: NodeId) -> bool {
-        let peer_count = self.peer_count(members, node);
-        self.of(node).is_some()
-            && !members.contains(&node)
-            && members.iter().any(|member| self.peer_count(members, *member) > peer_count)
+        !self.is_spread(members, [node])
     }
 
     /// Whether `members` are spread as well as `candidates` allow.
     pub fn is_spread(&self, members: &[NodeId], candidates: impl IntoIterator<Item = NodeId>) -> bool {
-        !candidates.into_iter().any(|node| self.improves_spread(members, node))
+        let max_peer_count =
+            members.iter().map(|member| self.peer_count(members, *member)).max().unwrap_or(0);
+        let is_improvement = |node: NodeId| {
+            !members.contains(&node)
+                && self.of(node).is_some()
+                && self.peer_count(members, node) < max_peer_count
+        };
+        max_peer_count == 0 || !candidates.into_iter().any(is_improvement)
     }
 
     /// Adds `candidates` to `members` until there are `count`, each time the first that spreads them best.

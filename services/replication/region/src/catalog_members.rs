@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use meridian_metadata::catalog::{Catalog, NodeRow, RegionState};
 use meridian_metadata::members::{
-    DesiredMember, VoterPolicy, next_membership_step, next_step_towards_voters, region_balanced_voters,
+    DesiredMember, VoterPolicy, desired_voters, next_step_towards_voters, region_balanced_voters,
+    spread_voters_over_zones,
 };
 use meridian_metadata::{CatalogHandle, DesiredMembersFn};
 use meridian_types::RegionId;
@@ -21,14 +22,13 @@ pub async fn reconcile_catalog_members(catalog: CatalogHandle) {
     });
     let local_node = catalog.status().node;
     let reconcile = catalog.clone().reconcile_members_with(desired_members, move |members, view| {
-        match voting_regions(&catalog.state()) {
-            Some(regions) => next_step_towards_voters(
-                region_balanced_voters(&regions, members, local_node, view),
-                members,
-                view,
-            ),
-            None => next_membership_step(VoterPolicy::Catalog, members, view),
-        }
+        let state = catalog.state();
+        let voters = match voting_regions(&state) {
+            Some(regions) => region_balanced_voters(&regions, members, local_node, view),
+            None => desired_voters(VoterPolicy::Catalog, members, view),
+        };
+        let voters = spread_voters_over_zones(voters, state.zones(), members, local_node, view);
+        next_step_towards_voters(voters, members, view)
     });
     reconcile.await;
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{self, Catalog, NodeRow};
-use meridian_metadata::members::{DesiredMember, VoterPolicy};
+use meridian_metadata::members::{
+    DesiredMember, VoterPolicy, desired_voters, next_step_towards_voters, spread_voters_over_zones,
+};
 use meridian_metadata::placement::{Command, JoinRequest, Placement, PlacementChange, reply_from_bytes};
 use meridian_metadata::reconcile::required_node_changes;
 use meridian_metadata::{CatalogHandle, DesiredMembersFn, PlacementHandle};
@@ -25,10 +27,13 @@ pub async fn reconcile_nodes(
     clock: Arc<dyn Clock>,
 ) {
     let members = desired_members_lookup(region, placement.clone(), catalog.clone());
-    tokio::join!(
-        placement.clone().reconcile_members(VoterPolicy::Placement, members),
-        apply_due_membership_changes(placement, catalog, clock)
-    );
+    let (group, local_node) = (placement.clone(), placement.status().node);
+    let reconcile_members = placement.clone().reconcile_members_with(members, move |members, view| {
+        let voters = desired_voters(VoterPolicy::Placement, members, view);
+        let voters = spread_voters_over_zones(voters, group.state().zones(), members, local_node, view);
+        next_step_towards_voters(voters, members, view)
+    });
+    tokio::join!(reconcile_members, apply_due_membership_changes(placement, catalog, clock));
 }
 
 /// Returns a function that computes the desired members of the placement Raft group. A node that placement already

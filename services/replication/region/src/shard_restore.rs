@@ -208,7 +208,13 @@ pub async fn restore_shards(
         let mut copies = survey.copies.remove(&shard).unwrap_or_default();
         exclude_stale_tails(row, &mut copies);
         let (restorer, version) = if needs_restore(row, shard.origin != origin, &lost, &copies) {
-            let members = choose_members(row, &copies, &mut replica_counts, placement.replication_factor());
+            let members = choose_members(
+                row,
+                &copies,
+                &mut replica_counts,
+                placement.replication_factor(),
+                placement.zones(),
+            );
             let restorer = *members.first().ok_or(ShardRestoreError::NoActiveNode)?;
             changes.push(PlacementChange::RestoreShard {
                 shard,

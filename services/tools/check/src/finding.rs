@@ -40,6 +40,8 @@ pub enum Check {
     Compaction,
     /// Whether tiered streams have buckets, and uploads, erasure and key rotations keep up.
     Tiering,
+    /// Whether each region survives the loss of an availability zone.
+    Zones,
 }
 
 /// Severity of a finding.

@@ -163,6 +163,21 @@ impl Admin {
         request: &v1::DrainNodeRequest,
     ) -> Result<v1::DrainNodeResponse, ApiError> {
         let node = NodeId(request.node);
+        let placement = self.placement_group().state();
+        let zones = placement.zones();
+        let others = placement.nodes().filter(|(id, _)| *id != node && placement.is_node_active(*id));
+        let other_zones: BTreeSet<_> = others.filter_map(|(id, _)| zones.of(id)).collect();
+        if let Some(zone) =
+            zones.of(node).filter(|zone| other_zones.len() == 2 && !other_zones.contains(zone))
+            && placement.is_node_active(node)
+            && !request.undo
+        {
+            self.report_consequence(
+                v1::consequence::Kind::GuaranteeWeakened,
+                &format!("region {}", self.local_node().region),
+                &format!("have no active node in zone {zone}, which leaves too few zones to survive the loss of one"),
+            );
+        }
         self.propose_placement_change(if request.undo {
             PlacementChange::UndrainNode { node }
         } else {

@@ -13,9 +13,7 @@ use tokio::time::timeout;
 use super::handle::RaftGroupHandle;
 use super::session::SharedGroupState;
 use crate::machine::StateMachine;
-use crate::members::{
-    DesiredMember, LeaderMembershipView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
-};
+use crate::members::{DesiredMember, LeaderMembershipView, MemberState, MembershipStep};
 
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for a membership change. A change that times out continues in the background, and the next poll
@@ -29,15 +27,7 @@ pub type DesiredMembersFn = Arc<dyn Fn() -> BTreeMap<NodeId, DesiredMember> + Se
 
 impl<M: StateMachine> RaftGroupHandle<M> {
     /// Whenever this node leads the Raft group, changes the group's membership step by step to match `desired_members`.
-    /// Never returns.
-    pub async fn reconcile_members(self, voter_policy: VoterPolicy, desired_members: DesiredMembersFn) {
-        self.reconcile_members_with(desired_members, move |members, view| {
-            next_membership_step(voter_policy, members, view)
-        })
-        .await;
-    }
-
-    /// Like [`Self::reconcile_members`], but `next_step` chooses each step.
+    /// `next_step` chooses each step. Never returns.
     pub async fn reconcile_members_with(
         self,
         desired_members: DesiredMembersFn,

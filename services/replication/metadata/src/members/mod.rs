@@ -7,6 +7,7 @@ mod balanced;
 mod quorum_status;
 #[cfg(test)]
 mod tests;
+mod zone_spread;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,6 +16,7 @@ use meridian_types::{NodeId, RegionId, listed};
 
 pub use balanced::region_balanced_voters;
 pub use quorum_status::QuorumStatus;
+pub use zone_spread::spread_voters_over_zones;
 
 /// Determines how many nodes of a group vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -134,7 +136,7 @@ pub fn next_step_towards_voters(
 /// added only if:
 /// - the voter count becomes odd, since an even count tolerates no more failures than the odd count below it, and
 /// - no region ends up with half of the votes, if there are three or more regions.
-fn desired_voters(
+pub fn desired_voters(
     policy: VoterPolicy,
     desired_members: &BTreeMap<NodeId, DesiredMember>,
     view: &LeaderMembershipView,

@@ -11,6 +11,13 @@ use super::rows::{NodeState, ReplicaMove, ShardRow};
 use super::state::Placement;
 
 impl Placement {
+    /// Whether the driver removes a surplus member from this replica set even if only half of the members are live.
+    pub fn can_shrink_with_half(&self, row: &ShardRow) -> bool {
+        !self.zones.is_empty()
+            && row.restorer.is_none()
+            && row.members.len() > self.replication_factor().max(3)
+    }
+
     pub(super) fn set_learner(
         &mut self,
         shard: ShardId,

@@ -29,7 +29,9 @@ fn catalog_members(node: &TestNode) -> DesiredMembersFn {
 
 /// Spawns a task that reconciles the group's membership with the catalog whenever `node` leads.
 fn spawn_reconciler(node: &TestNode) {
-    tokio::spawn(node.handle().reconcile_members(VoterPolicy::Catalog, catalog_members(node)));
+    tokio::spawn(node.handle().reconcile_members_with(catalog_members(node), |members, view| {
+        next_membership_step(VoterPolicy::Catalog, members, view)
+    }));
 }
 
 fn register_node_change(net: &TestNetwork, id: u32, region: u16) -> CatalogChange {

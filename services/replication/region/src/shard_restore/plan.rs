@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_metadata::placement::{ShardRow, majority_size};
+use meridian_metadata::zones::Zones;
 use meridian_shard::LogCopy;
 use meridian_types::NodeId;
 
@@ -67,13 +68,20 @@ pub(super) fn choose_members(
     copies: &BTreeMap<NodeId, LogCopy>,
     replica_counts: &mut BTreeMap<NodeId, usize>,
     replication_factor: usize,
+    zones: &Zones,
 ) -> Vec<NodeId> {
     let mut members: Vec<NodeId> = replica_counts.keys().copied().collect();
     members.sort_by_key(|node| {
         let copy = copies.get(node).copied().unwrap_or_default();
         (Reverse(copy.end), !row.members.contains(node), copy.is_in_doubt, replica_counts[node])
     });
-    members.truncate(replication_factor);
+    // Surviving logs take precedence over zones.
+    let has_log = |node: &&NodeId| {
+        row.members.contains(node) || copies.get(*node).is_some_and(|copy| copy.end.seq.0 > 0)
+    };
+    let holder_count = members.iter().take(replication_factor).take_while(has_log).count();
+    let other_nodes = members.split_off(holder_count);
+    zones.fill(&mut members, &other_nodes, replication_factor);
     for node in members.iter().filter(|node| !row.members.contains(node)) {
         *replica_counts.entry(*node).or_default() += 1;
     }
@@ -133,8 +141,14 @@ mod tests {
     fn prefers_the_best_log_and_then_the_least_loaded_nodes() {
         let survivor = LogCopy { end: LogEnd { epoch: LogEpoch(1), seq: Seq(5) }, ..LogCopy::default() };
         let mut counts = BTreeMap::from([(NodeId(3), 9), (NodeId(4), 7), (NodeId(5), 2), (NodeId(6), 0)]);
-        let members = choose_members(&row(3), &BTreeMap::from([(NodeId(3), survivor)]), &mut counts, 3);
-        assert_eq!(members, [3, 6, 5].map(NodeId));
+        let copies = BTreeMap::from([(NodeId(3), survivor)]);
+        assert_eq!(
+            choose_members(&row(3), &copies, &mut counts, 3, &Zones::default()),
+            [3, 6, 5].map(NodeId)
+        );
+        let zones =
+            Zones::from_iter([3, 6].map(|node| (NodeId(node), meridian_types::ZoneName::new("a").unwrap())));
+        assert_eq!(choose_members(&row(3), &copies, &mut counts, 3, &zones), [3, 5, 4].map(NodeId));
     }
 
     #[test]

@@ -17,6 +17,7 @@ mod tenants;
 #[cfg(test)]
 mod tests;
 mod tiering;
+mod zones;
 
 use meridian_connect::names::is_loopback_endpoint;
 
@@ -33,9 +34,11 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         disks::check_data_integrity,
         compaction::check_compaction,
         tiering::check_tiering,
+        zones::check_zone_survival,
     ];
     let readiness_checks = [
         quorum::check_quorum,
+        zones::check_missing_zones,
         disks::check_fsync_latency,
         disks::check_disk_space,
         clocks::check_clocks,

@@ -6,10 +6,12 @@ use meridian_connect::names::NodeNames;
 use meridian_node::config::{ClientTlsMode, ConfigDuration, NodeConfig, PeerTlsMode};
 use meridian_sdk::v1::log_compaction_status::State::{Active, AwaitingOptIn, Off};
 use meridian_sdk::v1::world_link::State;
+use meridian_sdk::v1::zone_survival::State::{AtRisk, NoZones, Survives};
 use meridian_sdk::v1::{
     Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Link,
     ListBucketsResponse, ListShardsResponse, LogCompactionStatus, Node, NodeCondition, NodeUsage, Rate,
     RegionBucket, RegionSample, Shard, SurvivalStatus, Tenant, UnreachedAddress, WorldLink, WorldRegion,
+    ZoneSurvival,
 };
 
 use super::super::facts::{
@@ -188,8 +190,32 @@ fn shrink_region(facts: &mut ClusterDiagnostics, region: &str, size: usize) {
     facts.overview.catalog_voters = facts.nodes.iter().map(|node| node.topology_entry.id).collect();
 }
 
+fn zone_survival_mut(facts: &mut ClusterDiagnostics) -> &mut ZoneSurvival {
+    facts.overview.regions[0].zone_survival.get_or_insert_default()
+}
+
 const CASES: &[TestCase] = &[
     (|_| {}, &[]),
+    (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
+    (|facts| zone_survival_mut(facts).set_state(NoZones), &[]),
+    (
+        |facts| zone_survival_mut(facts).set_state(AtRisk),
+        &[(Check::Zones, Warning, "us", "does not survive")],
+    ),
+    (
+        |facts| {
+            zone_survival_mut(facts).set_state(NoZones);
+            facts.nodes.extend([healthy_node(10, "us"), healthy_node(11, "us")]);
+        },
+        &[(Check::Zones, Warning, "us", "no node has a zone")],
+    ),
+    (
+        |facts| {
+            zone_survival_mut(facts).set_state(NoZones);
+            settings_mut(facts, 0).node.zone = "a".parse().ok();
+        },
+        &[(Check::Zones, Warning, "us", "not in effect yet")],
+    ),
     (
         |facts| {
             let survival_status = Some(SurvivalStatus { home: "us".into(), ..SurvivalStatus::default() });

@@ -53,9 +53,11 @@ pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWor
         nodes: node_rows,
         ingest_rates,
     };
+    let zone_survival = admin.region().zone_survival(admin.catalog()).await;
     let history = admin.reads().overview_state().history.lock();
     let report = status_parts.into_status_report(admin.clock().now().0, &history);
-    Ok(v1::RegionWord { node: admin.local_node().node.0, ..report })
+    let region = report.region.map(|region| v1::WorldRegion { zone_survival, ..region });
+    Ok(v1::RegionWord { node: admin.local_node().node.0, region, ..report })
 }
 
 /// Returns the status report of a node of this region, or `None` if it is unavailable.

@@ -116,6 +116,9 @@ pub enum Command {
     /// List, move, add, restore and repair shards.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Shard(shard::Command),
+    /// Show, pause and resume the automatic balancing of leaders and replicas.
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
+    Balance(meridian_topology::balance::Command),
     /// List, add, remove, fail over and restore regions.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Region(region::Command),
@@ -238,6 +241,7 @@ impl Command {
             Self::SupportBundle(args) => block_on(support_bundle::run(args)),
             Self::Node(command) => block_on(node::run(command)),
             Self::Shard(command) => block_on(shard::run(command)),
+            Self::Balance(command) => block_on(meridian_topology::balance::run(command)),
             Self::Region(command) => block_on(region::run(command)),
             Self::Upgrade(command) => block_on(meridian_topology::upgrade::run(command)),
             Self::Login(args) => block_on(login::login(args)),
@@ -342,6 +346,8 @@ mod tests {
             "meridian node add 4 --region us --disk d --peer a:2 --client a:1 --cluster c.json",
             "meridian node drain 2 --undo --cluster c.json --region us",
             "meridian node remove 2 --endpoint a:1",
+            "meridian balance status --json --cluster c.json",
+            "meridian balance pause --dry-run --cluster c.json --region us",
             "meridian shard list --cluster c.json",
             "meridian shard move --shard us/3 --from 1 --to 4 --cluster c.json --region us",
             "meridian region list --json --cluster c.json",
@@ -454,6 +460,7 @@ mod tests {
             ("api-key", "revoke"),
             ("auth", "whoami can new-owner"),
             ("backup", "prune usage invoices invoice audit"),
+            ("balance", "pause resume unpin"),
             ("billing", "start reconcile"),
             ("config", "example"),
             ("context", "use rename"),

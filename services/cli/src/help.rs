@@ -9,7 +9,7 @@ const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Manage resources as code", &["apply", "diff", "export"]),
     ("Monitor and troubleshoot", &["top", "lag", "check", "verify", "gap", "support-bundle"]),
     ("Run a node", &["config", "format", "serve", "disk"]),
-    ("Operate a cluster", &["node", "shard", "region", "link", "upgrade", "backup", "import"]),
+    ("Operate a cluster", &["node", "shard", "balance", "region", "link", "upgrade", "backup", "import"]),
     ("Control access", &["auth", "tenant", "service-account", "api-key", "grant", "audit", "pki"]),
     (
         "Meter and bill",

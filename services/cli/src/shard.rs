@@ -33,7 +33,7 @@ pub enum Command {
     /// List a region's own shards and the shards that it mirrors from other regions, as reported by one of its nodes.
     List(ListShardsArgs),
     /// Move a replica to another node in the same region. Returns when the move is scheduled; `shard list` shows the
-    /// progress. Safe to repeat.
+    /// progress. Balancing then leaves the shard's replicas in place, until `balance unpin`. Safe to repeat.
     #[command(visible_alias = "reassign")]
     Move(MoveReplicaArgs),
     /// Spread new streams over more shards, in every region. Existing streams keep their shards. Safe to repeat.

@@ -461,6 +461,12 @@ impl ShardHost {
         self.shared.volume.stored_bytes()
     }
 
+    /// Returns how much the volume can grow without using the reserved disk space.
+    pub fn free_bytes(&self) -> io::Result<u64> {
+        const MORE_THAN_ANY_DISK: u64 = 1 << 60;
+        Ok(MORE_THAN_ANY_DISK.saturating_sub(self.shared.writer.space_shortfall_bytes(MORE_THAN_ANY_DISK)?))
+    }
+
     /// Returns the volume's space and write statistics.
     pub fn volume_usage(&self) -> VolumeUsage {
         let SharedShardResources { index, volume, writer, .. } = &self.shared;

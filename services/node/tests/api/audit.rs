@@ -201,6 +201,7 @@ async fn audits_every_change_when_requested_and_when_completed() {
         .await;
     let _ =
         owner.call_unary("ClusterService/SetReplication", v1::SetReplicationRequest { replicas: 9 }).await;
+    let _ = owner.call_unary("ClusterService/UpdateBalance", v1::UpdateBalanceRequest::default()).await;
     let _ = owner.call_unary("ClusterService/FinalizeUpgrade", v1::FinalizeUpgradeRequest::default()).await;
     let _ = owner.call_unary("TopologyService/AddRegion", v1::AddRegionRequest::default()).await;
     let _ = owner.call_unary("TopologyService/RemoveRegion", v1::RemoveRegionRequest::default()).await;

@@ -48,6 +48,10 @@ pub struct DriverConfig {
     pub dead_learner_timeout: Duration,
     /// Maximum number of shards whose replica sets change at the same time.
     pub max_concurrent_replica_set_changes: usize,
+    /// Time between balancing rounds.
+    pub balance_interval: Duration,
+    /// How long all nodes must have been healthy before the balancer moves leaders. Replicas wait twice as long.
+    pub balance_settling_time: Duration,
     /// The node that runs the driver. It always counts as live, even if its heartbeats are late.
     pub local_node: Option<NodeId>,
     /// The region's current origin. Shards of any other origin are mirrors. If `None`, no shard is treated as a mirror.
@@ -80,6 +84,8 @@ impl Default for DriverConfig {
             dead_member_replacement_delay: Duration::from_secs(300),
             dead_learner_timeout: Duration::from_secs(30),
             max_concurrent_replica_set_changes: 8,
+            balance_interval: Duration::from_secs(2),
+            balance_settling_time: Duration::from_secs(30),
             local_node: None,
             local_origin: None,
             past_shard_seqs_by_node: BTreeMap::new(),

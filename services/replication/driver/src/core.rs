@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{Boot, Incarnation, LeaderEpoch, NodeId, Origin, Seq, ShardId, Timestamp};
 
+use super::balance::Balancer;
 use super::config::{DriverConfig, has_elapsed};
 use super::effect::Effect;
 use super::election::{ElectionRound, EpochPromise, LeaderEligibility};
@@ -22,6 +23,7 @@ use meridian_metadata::placement::{Placement, PlacementChange, ShardRow};
 pub struct PlacementDriver {
     pub(super) config: DriverConfig,
     pub(super) liveness: NodeLiveness,
+    pub(super) balancer: Balancer,
     trackers: BTreeMap<ShardId, ShardTracker>,
     desired_shards: BTreeSet<ShardId>,
     /// Nodes that restarted, or resumed sending heartbeats after being considered dead, during the current step.
@@ -37,6 +39,7 @@ impl PlacementDriver {
         Self {
             config,
             liveness,
+            balancer: Balancer::new(now),
             trackers: BTreeMap::new(),
             desired_shards: BTreeSet::new(),
             newly_live_nodes: BTreeSet::new(),
@@ -84,6 +87,7 @@ impl PlacementDriver {
             }
         }
         self.create_missing_shards(placement, &mut trackers, now, &mut plan);
+        self.balance(placement, &mut trackers, now, &mut plan);
         self.trackers = trackers;
         self.newly_live_nodes.clear();
         plan.append_effects_to(effects);
@@ -137,6 +141,8 @@ impl PlacementDriver {
                     tracker.proposal = None;
                 }
             }
+            DriverInput::Load(report) => self.balancer.record_load(report, now),
+            DriverInput::BalancingBlocked(reason) => self.balancer.blocked_by = reason,
             DriverInput::DesiredShards(shards) => self.desired_shards = shards.into_iter().collect(),
         }
     }
@@ -213,6 +219,7 @@ impl PlacementDriver {
         let eligibility = |node| LeaderEligibility {
             is_live: self.is_live(placement, node, now),
             is_preferred: self.is_preferred_leader(placement, node),
+            preference: self.balancer.leader_preference(shard, row, node),
             is_last_resort: avoided_node == Some(node) || self.liveness.is_stopping(node),
         };
         if let Some((node, boot_number)) = election.choose_winner(shard, row, eligibility, &self.config, now)
@@ -340,7 +347,9 @@ impl PlacementDriver {
             ))
         });
         members.dedup();
-        members.truncate(state.replication_factor());
+        // Stored data takes precedence over zones. Repair spreads such a set afterwards.
+        let other_nodes = members.split_off(preferred_nodes.len().min(state.replication_factor()));
+        state.zones().fill(&mut members, &other_nodes, state.replication_factor());
         members.sort_unstable();
         (!members.is_empty()).then_some(members)
     }

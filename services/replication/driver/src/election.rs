@@ -67,6 +67,19 @@ pub(super) struct LeaderEligibility {
     pub is_preferred: bool,
     /// Whether the node is stopping, or won the last election but failed to lead.
     pub is_last_resort: bool,
+    pub preference: LeaderPreference,
+}
+
+/// A member's rank in a planned election, lowest first. It only chooses among the members that can win.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum LeaderPreference {
+    /// The source of a replica move.
+    Leaving,
+    NewMember,
+    Neutral,
+    Incumbent,
+    /// The destination of a leader move.
+    Destination,
 }
 
 impl ElectionRound {
@@ -158,17 +171,28 @@ impl ElectionRound {
             .filter_map(|node| Some((*node, *self.promises.get(node)?)))
             .filter(|(node, promise)| eligibility(*node).is_live && may_win(promise))
             .max_by_key(|(node, promise)| {
-                let LeaderEligibility { is_preferred, is_last_resort, .. } = eligibility(*node);
+                let LeaderEligibility { is_preferred, is_last_resort, preference, .. } = eligibility(*node);
                 // For a mirrored shard, prefer the longest log even on a draining node, because that log may be the
                 // only copy of the data.
                 let candidate_priority = if is_mirror {
-                    (!is_last_resort, promise.log_end, is_preferred)
+                    // Mirroring does not pause for a leader move, so the old leader usually has the longest log.
+                    (
+                        !is_last_resort,
+                        preference == LeaderPreference::Destination,
+                        promise.log_end,
+                        is_preferred,
+                    )
                 } else {
-                    (is_preferred && !is_last_resort, promise.log_end, true)
+                    (is_preferred && !is_last_resort, true, promise.log_end, true)
                 };
                 let is_safest =
                     has_restarted_replica && !is_last_resort && !depends_on_restarted_replica(promise);
-                (is_safest, candidate_priority, node_rank_for_shard(NodeRankingPurpose::Leader, shard, *node))
+                (
+                    is_safest,
+                    candidate_priority,
+                    preference,
+                    node_rank_for_shard(NodeRankingPurpose::Leader, shard, *node),
+                )
             });
         let Some((node, promise)) = best_candidate else {
             self.first_candidate_found_at = None;

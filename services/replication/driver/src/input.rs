@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
+use super::balance::{LoadReport, WaitReason};
+
 /// An event for the driver to handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DriverInput {
@@ -28,6 +30,9 @@ pub enum DriverInput {
     ProposalFailed,
     /// All shards that this region should have. Missing ones are created.
     DesiredShards(Vec<ShardId>),
+    Load(LoadReport),
+    /// What prevents balancing, according to the catalog. Initially [`WaitReason::UpgradeNotFinalised`].
+    BalancingBlocked(Option<WaitReason>),
 }
 
 /// A node's liveness report, sent about every 100 ms.

@@ -101,6 +101,8 @@ impl PlacementDriver {
             "the leader is draining"
         } else if self.liveness.is_disk_full(leader.node) {
             "the leader's disk is full"
+        } else if self.balancer.moves_leader_from(leader.node) {
+            "balancing"
         } else {
             "the elected node is not acting as leader"
         }

@@ -6,6 +6,7 @@
 //! being only one driver. The placement state machine validates the drivers' proposals in log order. Only `election.rs`
 //! guarantees that an elected leader has every committed frame.
 
+mod balance;
 mod config;
 mod core;
 mod effect;
@@ -20,6 +21,7 @@ mod rules;
 mod tests;
 mod tracker;
 
+pub use balance::{BalanceMove, BalanceStatus, LoadReport, MoveKind, NodeLoad, ShardCounters, WaitReason};
 pub use config::DriverConfig;
 pub use core::PlacementDriver;
 pub use effect::{Effect, ElectionResult};

@@ -5,25 +5,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_driver::{DriverInput, Heartbeat, LeaderReport};
+use meridian_driver::{DriverInput, Heartbeat, LeaderReport, WaitReason};
+use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::placement::Placement;
 use meridian_metadata::{RaftGroupHandle, RaftRole};
 use meridian_mirror::{Dialer, DurableMarks, NodeIdentity, PeerValidator};
 use meridian_types::{NodeId, Origin, Seq, ShardId, Timestamp};
-use meridian_wire::v1::StopPhase;
 use meridian_wire::v1::word::Word;
+use meridian_wire::v1::{NodeHeartbeat, StopPhase};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::balance_status::balance_status_to_wire;
 use crate::config::RegionConfig;
 use crate::convert::heartbeat_to_wire;
 use crate::driver_clock::StallExcludingClock;
 use crate::driver_runner::PlacementDriverRunner;
 use crate::elections;
 use crate::inputs::{AgentEvent, ShardCatalog};
+use crate::load_sampler::{LoadSampler, load_report_from_wire};
 use crate::region::Region;
 
 const AGENT_TICK_INTERVAL: Duration = Duration::from_millis(20);
+const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// A learner that lags by at most this many frames counts as caught up.
 const CAUGHT_UP_THRESHOLD_FRAMES: u64 = 1024;
 /// How long a new leader of the placement Raft group waits to apply every change that the previous leader acknowledged.
@@ -36,6 +40,8 @@ pub struct RegionAgent {
     clock: StallExcludingClock,
     driver: Option<PlacementDriverRunner>,
     next_heartbeat_at: Instant,
+    next_load_report_at: Instant,
+    load_sampler: LoadSampler,
     /// The shards that the region should have, as last reported to the driver.
     desired_shards: Vec<ShardId>,
     /// Each node's last heartbeat and its arrival time. They seed the placement driver if this node starts to run it.
@@ -62,6 +68,8 @@ impl RegionAgent {
             clock: StallExcludingClock::new(now),
             driver: None,
             next_heartbeat_at: now,
+            next_load_report_at: now,
+            load_sampler: LoadSampler::default(),
             desired_shards: Vec::new(),
             last_heartbeats: BTreeMap::new(),
         };
@@ -85,6 +93,7 @@ impl RegionAgent {
                     self.region.sync_connections();
                     elections::apply_placement_to_shards(&self.region).await;
                     self.region.expire_forwarded_publishes();
+                    self.expedite_heartbeat_after_replica_set_change();
                     self.step(DriverInput::PlacementChanged);
                 }
                 () = self.region.0.stop_states.local_state_changed.notified() => self.send_heartbeat().await,
@@ -152,6 +161,7 @@ impl RegionAgent {
                 self.record_replicated_past_shards(&heartbeat);
                 self.step(DriverInput::Heartbeat(heartbeat));
             }
+            AgentEvent::Load(report) => self.step(DriverInput::Load(report)),
             AgentEvent::Fenced { node, boot, responses } => {
                 self.step(DriverInput::FenceResponses { node, boot_number: boot, responses })
             }
@@ -220,9 +230,44 @@ impl RegionAgent {
         );
         self.region.0.stop_states.add_to_heartbeat(&mut wire_heartbeat);
         wire_heartbeat.tiering_key_id = self.region.tiering_key_id(self.region.0.identity.node);
+        self.add_balancing_reports(&mut wire_heartbeat);
         self.region.0.broadcast(&Word::Heartbeat(wire_heartbeat));
         self.on_event(AgentEvent::Heartbeat(heartbeat));
         self.region.expire_forwarded_publishes();
+    }
+
+    /// A leader that left the replica set pauses publishes until its successor's heartbeat has completed the change.
+    fn expedite_heartbeat_after_replica_set_change(&mut self) {
+        let (placement, node) = (self.region.placement(), self.region.0.identity.node);
+        let mut changing_rows =
+            placement.shards().map(|(_, row)| row).filter(|row| row.previous_members.is_some());
+        if changing_rows.any(|row| row.leader().is_some_and(|leader| leader.node == node)) {
+            self.next_heartbeat_at = self.next_heartbeat_at.min(Instant::now() + AGENT_TICK_INTERVAL);
+        }
+    }
+
+    /// Adds this node's load to a heartbeat if a report is due, and the balancer's status if this node runs the driver.
+    fn add_balancing_reports(&mut self, heartbeat: &mut NodeHeartbeat) {
+        let region = self.region.clone();
+        let Some((cluster, host)) = region.0.cluster.get().zip(region.0.shard_host.get()) else { return };
+        let catalog = cluster.catalog.state();
+        if Instant::now() < self.next_load_report_at || !catalog.has_feature_level(FeatureLevel::V0_4) {
+            return;
+        }
+        self.next_load_report_at = Instant::now() + LOAD_REPORT_INTERVAL;
+        let blocked_by = if region.0.is_incarnation_ending() {
+            Some(WaitReason::Restoring)
+        } else {
+            cluster.catalog.leader().is_none().then_some(WaitReason::CatalogUnavailable)
+        };
+        self.step(DriverInput::BalancingBlocked(blocked_by));
+        heartbeat.load = self.load_sampler.sample(host, &region.placement());
+        if let Some(report) = &heartbeat.load {
+            self.step(DriverInput::Load(load_report_from_wire(region.0.identity.node, report)));
+        }
+        heartbeat.balance =
+            self.driver.as_ref().map(|driver| balance_status_to_wire(driver.balance_status(), &catalog));
+        region.record_balance_status(heartbeat);
     }
 
     async fn build_heartbeat(&self) -> Heartbeat {

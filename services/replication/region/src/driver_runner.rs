@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_driver::{DriverConfig, DriverInput, Effect, Heartbeat, PlacementDriver};
-use meridian_metadata::placement::{Command, Placement, PlacementChange, reply_from_bytes};
+use meridian_driver::{BalanceStatus, DriverConfig, DriverInput, Effect, Heartbeat, PlacementDriver};
+use meridian_metadata::placement::{BalancingChange, Command, Placement, PlacementChange, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use tokio::time::Instant;
@@ -13,6 +13,7 @@ use v1::word::Word;
 use crate::convert::{elections_to_wire, to_replica_election};
 use crate::elections;
 use crate::inputs::AgentEvent;
+use crate::planned_election::request_planned_election;
 use crate::region::Region;
 
 /// Maximum number of placement changes in one Raft command, which bounds the command's size.
@@ -93,10 +94,34 @@ impl PlacementDriverRunner {
         }
     }
 
+    pub fn balance_status(&self) -> &BalanceStatus {
+        self.driver.balance_status()
+    }
+
+    fn propose(&self, changes: Vec<PlacementChange>) {
+        let (placement, mut immediate_changes) = (self.region.placement(), Vec::new());
+        for change in changes {
+            if let PlacementChange::Balancing(BalancingChange::AutomaticMove(shard, pending)) = &change {
+                tracing::info!(%shard, from = %pending.from_node, to = %pending.to_node, "moving a replica for balance");
+            }
+            if let Some(shard) = self.driver.shard_to_hand_over(&change)
+                && let Some(leader) = placement.shard(shard).and_then(|row| row.leader())
+                && self.region.is_live(leader.node)
+            {
+                tokio::spawn(request_planned_election(self.region.clone(), shard, leader, change));
+            } else {
+                immediate_changes.push(change);
+            }
+        }
+        if !immediate_changes.is_empty() {
+            tokio::spawn(propose_placement_changes(self.region.clone(), immediate_changes));
+        }
+    }
+
     fn execute(&self, effect: Effect) {
         let (region, inner) = (self.region.clone(), &self.region.0);
         match effect {
-            Effect::Propose(changes) => drop(tokio::spawn(propose_placement_changes(region, changes))),
+            Effect::Propose(changes) => self.propose(changes),
             Effect::Fence { node, epochs } if node == inner.identity.node => {
                 tokio::spawn(async move {
                     let responses = elections::fence_local_replicas(&region, epochs).await;
@@ -129,7 +154,7 @@ impl PlacementDriverRunner {
     }
 }
 
-async fn propose_placement_changes(region: Region, changes: Vec<PlacementChange>) {
+pub(crate) async fn propose_placement_changes(region: Region, changes: Vec<PlacementChange>) {
     let mut succeeded = true;
     for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
         let command = Command { changes: changes.to_vec() }.to_bytes();

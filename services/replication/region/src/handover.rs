@@ -23,11 +23,11 @@ use crate::stop_states::MAX_PUBLISH_PAUSE;
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the other nodes to learn that publishes are paused, and for nodes that stop together to learn that the
 /// others are stopping.
-const STOP_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(5);
+pub(crate) const STOP_ANNOUNCEMENT_DELAY: Duration = Duration::from_millis(5);
 /// How long batches in flight may take to commit before the elections start.
 const IN_FLIGHT_COMMIT_TIMEOUT: Duration = Duration::from_millis(40);
 const SUCCESSOR_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(crate) const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Region {
     /// Announces that this node is stopping, so that no other node hands leadership to it.

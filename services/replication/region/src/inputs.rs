@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_driver::{FenceResponse, Heartbeat};
+use meridian_driver::{FenceResponse, Heartbeat, LoadReport};
 use meridian_metadata::{CatalogHandle, PeerChannels};
 use meridian_mirror::HistoryLimit;
 use meridian_storage::ChainHash;
@@ -30,6 +30,7 @@ pub struct RewindRequest {
 #[derive(Debug)]
 pub(crate) enum AgentEvent {
     Heartbeat(Heartbeat),
+    Load(LoadReport),
     Fenced {
         node: NodeId,
         boot: Boot,

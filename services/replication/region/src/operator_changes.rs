@@ -3,7 +3,10 @@
 
 use std::time::Duration;
 
-use meridian_metadata::placement::{Command, PlacementChange, reply_from_bytes};
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::placement::{
+    BalancingChange, Command, PlacementChange, ReplicaMove, reply_from_bytes,
+};
 use meridian_metadata::reconcile::check_node_removal_loses_no_data;
 use meridian_metadata::{PlacementHandle, ProposeError};
 use meridian_types::{NodeId, Origin, ShardId};
@@ -49,9 +52,15 @@ impl Region {
         placement: &PlacementHandle,
         change: PlacementChange,
     ) -> Result<(), PlacementChangeError> {
-        // While a move is pending, the placement accepts its repetition and refuses any other, whatever the target's state.
+        let has_balancing = self
+            .0
+            .cluster
+            .get()
+            .is_some_and(|cluster| cluster.catalog.state().has_feature_level(FeatureLevel::V0_4));
+        // While a manual move is pending, the placement accepts its repetition and refuses any other, whatever the target's state.
         if let PlacementChange::MoveReplica { to_node: target_node, shard, .. } = change
-            && placement.state().shard(shard).is_none_or(|row| row.pending_move.is_none())
+            && (placement.state().shard(shard).is_none_or(|row| row.pending_move.is_none())
+                || (has_balancing && placement.state().automatic_move(shard).is_some()))
         {
             check_replica_move(
                 shard,
@@ -78,6 +87,15 @@ impl Region {
                 )));
             }
         }
+        let change = match change {
+            PlacementChange::MoveReplica { shard, from_node, to_node } if has_balancing => {
+                PlacementChange::Balancing(BalancingChange::PinnedMove(
+                    shard,
+                    ReplicaMove { from_node, to_node },
+                ))
+            }
+            change => change,
+        };
         Self::apply_placement_changes(placement, vec![change]).await
     }
 

@@ -74,6 +74,7 @@ pub(crate) struct RegionInner {
     mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
+    pub balance_status: Mutex<Option<(v1::GetBalanceResponse, Instant)>>,
     /// The last argument of each node's [`Region::advertise_tiering_key`].
     pub tiering_key_ids: Mutex<BTreeMap<NodeId, Option<u64>>>,
     pub past_shards: ReplicatedPastShards,
@@ -162,6 +163,7 @@ impl Region {
             mirrored_schemas: OnceLock::new(),
             pending_forwards: PendingForwards::new(identity.boot_number),
             stop_states: StopStates::default(),
+            balance_status: Mutex::default(),
             tiering_key_ids: Mutex::default(),
             past_shards: ReplicatedPastShards::default(),
             saved_tails: OnceLock::new(),

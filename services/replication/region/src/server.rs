@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures::Stream;
+use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::DurableMark;
 use meridian_shard::{PublishError, PublishRejection, ShardHost, ShardPublishRequest, ShardTotals};
 use meridian_storage::index::LaneDeletion;
@@ -20,10 +21,12 @@ use crate::convert::{self, DecodeError, forward_result_from_wire, forward_result
 use crate::elections;
 use crate::gaps;
 use crate::inputs::AgentEvent;
+use crate::load_sampler::load_report_from_wire;
 use crate::log_copies::{describe_local_logs, read_local_log};
 use crate::majority_starts::list_local_expiries;
 use crate::mirror_rewind::{inspect_local_log, rewind_local_mirrors};
 use crate::peer_connection::GRPC_STREAMS_PER_PEER;
+use crate::planned_election::run_planned_election;
 use crate::region::{PeerStatus, Region};
 use crate::saved_tails::{list_local_tails, read_local_tail};
 use crate::sealed_logs::seal_local_logs;
@@ -255,6 +258,10 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let link_demands = convert::link_demands_from_wire(&heartbeat);
             inner.stop_states.record_heartbeat(node, &heartbeat);
             inner.tiering_key_ids.lock().insert(node, heartbeat.tiering_key_id);
+            region.record_balance_status(&heartbeat);
+            if let Some(report) = &heartbeat.load {
+                let _ = inner.agent_events.send(AgentEvent::Load(load_report_from_wire(node, report)));
+            }
             let heartbeat = convert::heartbeat_from_wire(&heartbeat)?;
             if heartbeat.node == node {
                 let (received_at, is_disk_full) = (Instant::now(), heartbeat.is_disk_full);
@@ -272,6 +279,10 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
                 );
                 let _ = inner.agent_events.send(AgentEvent::Heartbeat(heartbeat));
             }
+        }
+        Word::PlannedElection(change) => {
+            let change = PlacementChange::try_from(change).map_err(|error| DecodeError(error.to_string()))?;
+            tokio::spawn(run_planned_election(region.clone(), change));
         }
         Word::Suspect(suspect) => drop(inner.agent_events.send(AgentEvent::NodeSuspected(NodeId(suspect)))),
         Word::Fence(fence) => {

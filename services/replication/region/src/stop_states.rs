@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use meridian_types::{NodeId, ShardId};
-use meridian_wire::v1::{NodeHeartbeat, StopPhase};
+use meridian_wire::v1::{NodeHeartbeat, ShardRef, StopPhase};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -24,11 +24,35 @@ struct StopState {
 #[derive(Default)]
 pub(crate) struct StopStates {
     states: RwLock<BTreeMap<NodeId, StopState>>,
+    /// Shards that the local node has paused for a planned election.
+    electing_shards: RwLock<BTreeSet<ShardId>>,
     /// Notified when the local node's state has changed, so that a heartbeat is sent at once.
     pub local_state_changed: Notify,
 }
 
+/// Holds back a shard's publishes on all nodes until it is dropped.
+pub(crate) struct PublishPause<'a> {
+    states: &'a StopStates,
+    shard: ShardId,
+}
+
+impl Drop for PublishPause<'_> {
+    fn drop(&mut self) {
+        self.states.electing_shards.write().remove(&self.shard);
+        self.states.local_state_changed.notify_one();
+    }
+}
+
 impl StopStates {
+    /// Returns `None` if another planned election has paused the shard.
+    pub fn pause_publishes(&self, shard: ShardId) -> Option<PublishPause<'_>> {
+        if !self.electing_shards.write().insert(shard) {
+            return None;
+        }
+        self.local_state_changed.notify_one();
+        Some(PublishPause { states: self, shard })
+    }
+
     pub fn set_local(&self, node: NodeId, phase: StopPhase, paused_shards: &BTreeSet<ShardId>) {
         let previous = self.insert(node, phase, paused_shards.clone());
         if previous.is_none_or(|state| state.phase != phase || state.paused_shards != *paused_shards) {
@@ -52,6 +76,9 @@ impl StopStates {
             heartbeat.set_stop_phase(state.phase);
             heartbeat.paused_shards = state.paused_shards.iter().map(|shard| (*shard).into()).collect();
         }
+        heartbeat
+            .paused_shards
+            .extend(self.electing_shards.read().iter().map(|shard| ShardRef::from(*shard)));
     }
 
     /// Returns `Unspecified` for a node that has not reported a phase.
@@ -68,7 +95,7 @@ impl StopStates {
         let pauses_shard = |state: &StopState| {
             state.paused_shards.contains(&shard) && state.updated_at.elapsed() < MAX_PUBLISH_PAUSE
         };
-        self.states.read().values().any(pauses_shard)
+        self.states.read().values().any(pauses_shard) || self.electing_shards.read().contains(&shard)
     }
 }
 
@@ -108,6 +135,22 @@ mod tests {
         send_heartbeat(&restarted, &peer);
         assert_eq!(peer.phase(NODE), StopPhase::Running);
         assert!(!peer.are_publishes_paused(shard(1)));
+    }
+
+    #[test]
+    fn planned_election_pauses_a_shard_without_stopping_the_node() {
+        let (local, peer) = (StopStates::default(), StopStates::default());
+        let pause = local.pause_publishes(shard(1));
+        assert!(local.pause_publishes(shard(1)).is_none());
+        send_heartbeat(&local, &peer);
+        assert!(
+            local.are_publishes_paused(shard(1))
+                && peer.are_publishes_paused(shard(1))
+                && !peer.is_stopping(NODE)
+        );
+        drop(pause);
+        send_heartbeat(&local, &peer);
+        assert!(!local.are_publishes_paused(shard(1)) && !peer.are_publishes_paused(shard(1)));
     }
 
     #[test]

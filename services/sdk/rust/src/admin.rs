@@ -506,6 +506,33 @@ impl Admin {
         call!(self.call_cluster_service, set_replication, request).map(|_| ())
     }
 
+    /// Returns the state of automatic balancing in the region, and each node's load.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn balance(&self) -> Result<v1::GetBalanceResponse, SdkError> {
+        let request = v1::GetBalanceRequest {};
+        call!(self.call_cluster_service, get_balance, request).map(|outcome| outcome.value)
+    }
+
+    /// Pauses or resumes automatic balancing in the region. The call is idempotent.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the upgrade to release 0.4.0 is not finalised, or if the request fails.
+    pub async fn set_balancing_paused(&self, paused: bool) -> Result<(), SdkError> {
+        let request = v1::UpdateBalanceRequest { pause: paused, resume: !paused, unpin: false };
+        call!(self.call_cluster_service, update_balance, request).map(|_| ())
+    }
+
+    /// Lets balancing move the region's shards that [`Admin::move_shard`] has pinned.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the upgrade to release 0.4.0 is not finalised, or if the request fails.
+    pub async fn unpin_shards(&self) -> Result<(), SdkError> {
+        let request = v1::UpdateBalanceRequest { pause: false, resume: false, unpin: true };
+        call!(self.call_cluster_service, update_balance, request).map(|_| ())
+    }
+
     /// Raises the cluster to the newest feature level, after which it cannot be downgraded. With `dry_run`, only checks
     /// that this is possible. The call is idempotent.
     ///

@@ -1,5 +1,6 @@
 //! The commands that add, remove, fail over and restore regions, and control the links between them.
 
+pub mod balance;
 pub mod link;
 pub mod region_add;
 pub mod region_failback;

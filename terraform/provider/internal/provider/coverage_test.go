@@ -48,6 +48,8 @@ var exclusions = map[string]string{
 	"ClusterService.DrainNode":        "A one-time action: `meridian node drain`.",
 	"ClusterService.RemoveNode":       "It cannot be undone: `meridian node remove`.",
 	"ClusterService.SetReplication":   "It applies to the connected region, and depends on that region's nodes: `meridian region replication`.",
+	"ClusterService.GetBalance":       "Live data: `meridian balance status`.",
+	"ClusterService.UpdateBalance":    "A temporary measure: `meridian balance pause`.",
 	"ClusterService.RepairMirrors":    "It cannot be undone: `meridian shard repair`.",
 	"ClusterService.RestoreShards":    "It cannot be undone: `meridian shard restore`.",
 	"ClusterService.FinalizeUpgrade":  "It cannot be undone: `meridian upgrade finalize`.",

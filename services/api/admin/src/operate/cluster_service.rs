@@ -291,6 +291,20 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         self.0.gateway().to_grpc_response(self.0.set_replication_factor(&request).await)
     }
 
+    async fn get_balance(
+        &self,
+        _request: Request<v1::GetBalanceRequest>,
+    ) -> Result<Response<v1::GetBalanceResponse>, Status> {
+        Ok(Response::new(self.0.balance_status()))
+    }
+
+    async fn update_balance(
+        &self,
+        request: Request<v1::UpdateBalanceRequest>,
+    ) -> Result<Response<v1::UpdateBalanceResponse>, Status> {
+        self.0.gateway().to_grpc_response(self.0.update_balance(request.into_inner()).await)
+    }
+
     async fn finalize_upgrade(
         &self,
         request: Request<v1::FinalizeUpgradeRequest>,

@@ -26,6 +26,7 @@ pub async fn collect_metrics(admin: &Admin) {
     update_tenant_gauges(admin);
     update_tier_gauges(admin);
     admin.update_address_gauges();
+    admin.update_balance_gauges();
     admin.update_gap_metrics();
     update_group_gauges(admin).await;
     set_link_gauges(metrics, &admin.links().statuses());

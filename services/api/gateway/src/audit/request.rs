@@ -114,7 +114,7 @@ fn add_computed_audit_values(
             *target_description =
                 format!("shard {}/{number}", region_row.map_or("?", |region_row| region_row.name.as_str()));
         }
-        "SetReplication" => *target_description = format!("region {region}"),
+        "SetReplication" | "UpdateBalance" => *target_description = format!("region {region}"),
         "DeleteTenant" => {
             if let Ok(tenant) = decode_message::<v1::DeleteTenantRequest>(message)?.name.parse::<TenantName>()
             {

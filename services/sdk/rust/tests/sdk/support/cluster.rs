@@ -136,6 +136,20 @@ impl ClusterService for Node {
         Ok(Response::new(v1::SetReplicationResponse {}))
     }
 
+    async fn get_balance(
+        &self,
+        _request: Request<v1::GetBalanceRequest>,
+    ) -> Result<Response<v1::GetBalanceResponse>, Status> {
+        Err(Status::unimplemented("GetBalance"))
+    }
+
+    async fn update_balance(
+        &self,
+        _request: Request<v1::UpdateBalanceRequest>,
+    ) -> Result<Response<v1::UpdateBalanceResponse>, Status> {
+        Err(Status::unimplemented("UpdateBalance"))
+    }
+
     async fn finalize_upgrade(
         &self,
         _request: Request<v1::FinalizeUpgradeRequest>,

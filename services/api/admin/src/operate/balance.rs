@@ -1,0 +1,41 @@
+//! Pauses and resumes automatic balancing, and exports its metrics.
+
+use meridian_metadata::catalog::FeatureLevel;
+use meridian_metadata::placement::{BalancingChange, PlacementChange};
+use meridian_wire::v1::get_balance_response::State;
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::admin::Admin;
+
+impl Admin {
+    pub(crate) fn balance_status(&self) -> v1::GetBalanceResponse {
+        self.region().balance_status(&self.catalog().state())
+    }
+
+    pub(crate) async fn update_balance(
+        &self,
+        request: v1::UpdateBalanceRequest,
+    ) -> Result<v1::UpdateBalanceResponse, ApiError> {
+        let change = match (request.pause, request.resume, request.unpin) {
+            (true, false, false) => BalancingChange::SetPaused(true),
+            (false, true, false) => BalancingChange::SetPaused(false),
+            (false, false, true) => BalancingChange::UnpinAll,
+            _ => {
+                let message = "invalid balancing request: set exactly one of pause, resume and unpin";
+                return Err(ApiError::new(Reason::InvalidArgument, message));
+            }
+        };
+        self.gateway().require_feature_level(FeatureLevel::V0_4).await?;
+        self.propose_placement_change(PlacementChange::Balancing(change)).await?;
+        Ok(v1::UpdateBalanceResponse {})
+    }
+
+    pub(crate) fn update_balance_gauges(&self) {
+        let (metrics, status) = (self.metrics(), self.balance_status());
+        let load = status.nodes.iter().find(|load| load.node == self.local_node().node.0);
+        metrics.balance_load_percent.set(load.map(|load| load.load_percent.into()));
+        metrics.balance_moves.set(i64::try_from(status.moves.len()).unwrap_or(i64::MAX));
+        metrics.balance_paused.set(i64::from(status.state() == State::Paused));
+        metrics.balance_waiting.set(i64::from(status.state() == State::Waiting));
+    }
+}

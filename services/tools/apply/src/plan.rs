@@ -44,13 +44,15 @@ fn group_in_dependency_order<T>(mut pending: Vec<(&Resource, T)>) -> Vec<Vec<T>>
 }
 
 /// Like [`group_in_dependency_order`], but switches a tenant's `survive` on between creating the streams that it excludes
-/// and those that it covers.
+/// and those that it covers, and after converting streams.
 fn group_in_stages(mut changes: Vec<(&Resource, Change)>) -> Vec<Vec<Change>> {
     let created = changes.iter().filter(|(_, change)| change.action == ChangeAction::Create);
     let created: BTreeSet<ObjectId> = created.map(|(_, change)| change.id.clone()).collect();
+    let converted = changes.iter().filter(|(_, change)| change.is_conversion());
+    let converted: BTreeSet<ObjectId> = converted.map(|(_, change)| change.id.clone()).collect();
     let (mut early_ids, mut deferred) = (BTreeSet::<ObjectId>::new(), Vec::new());
     changes.retain_mut(|(_, change)| {
-        let Some((streams, later)) = change.defer_survival(&created) else { return true };
+        let Some((streams, later)) = change.defer_survival(&created, &converted) else { return true };
         early_ids.extend(streams);
         deferred.push(later);
         change.action == ChangeAction::Create || !change.field_changes.is_empty()

@@ -40,6 +40,8 @@ impl Calls {
             } else if let Some(request) = self.get::<v1::UpdateStreamRequest>(index) {
                 let settings = request.settings.unwrap_or_default();
                 Box::pin(admin.update_stream(&id.name, settings, request.expected_version)).await?;
+            } else if let Some(request) = self.get::<v1::ConvertStreamRequest>(index) {
+                Box::pin(admin.convert_stream(&id.name, request.kind(), &request.home)).await?;
             } else if let Some(request) = self.get::<v1::SetSurvivalRequest>(index) {
                 Box::pin(admin.set_survival(request)).await?;
             } else if let Some(enabled) = lease {

@@ -149,14 +149,29 @@ impl Change {
         Ok(Some(Self { desired_spec: Some(spec), ..change }))
     }
 
-    /// Splits a tenant's change if it excludes `created` streams from `survive`, because only an existing stream can be
-    /// excluded. Returns those streams, and the change that must follow their creation.
-    pub fn defer_survival(&mut self, created: &BTreeSet<ObjectId>) -> Option<(Vec<ObjectId>, Self)> {
+    /// Whether the change converts a stream to another kind.
+    pub fn is_conversion(&self) -> bool {
+        (0..self.calls.0.len()).any(|index| self.calls.get::<v1::ConvertStreamRequest>(index).is_some())
+    }
+
+    /// Splits a tenant's change if its `survive` excludes `created` streams, which must exist first, or covers
+    /// `converted` ones, which must have a home first. Returns those streams, and the change that must follow theirs.
+    pub fn defer_survival(
+        &mut self,
+        created: &BTreeSet<ObjectId>,
+        converted: &BTreeSet<ObjectId>,
+    ) -> Option<(Vec<ObjectId>, Self)> {
         let Some(Spec::Tenant(spec)) = &self.desired_spec else { return None };
         let ids = spec.excluded_streams.iter().map(|name| ObjectId::new(Kind::Stream, &self.id.tenant, name));
-        let streams: Vec<ObjectId> = ids.filter(|id| created.contains(id)).collect();
-        let last = self.calls.0.len().checked_sub(1).filter(|_| !streams.is_empty())?;
+        let mut streams: Vec<ObjectId> = ids.filter(|id| created.contains(id)).collect();
+        let last = self.calls.0.len().checked_sub(1)?;
         let mut request = self.calls.get::<v1::SetSurvivalRequest>(last)?;
+        if request.survival.as_ref()?.goal() == v1::survival::Goal::Region {
+            streams.extend(converted.iter().filter(|id| id.tenant == self.id.tenant).cloned());
+        }
+        if streams.is_empty() {
+            return None;
+        }
         if self.action == ChangeAction::Create {
             request.survival.as_mut()?.excluded_streams = streams.iter().map(|id| id.name.clone()).collect();
         }

@@ -115,9 +115,9 @@ fn survival_is_switched_off_only_explicitly() {
 fn survival_waits_for_the_new_streams_that_it_excludes() {
     let declared = resource(Kind::Tenant, json!({"survive": "region", "excludedStreams": ["a", "absent"]}));
     let mut change = Change::plan(&declared.unwrap(), None).unwrap().unwrap();
-    assert_eq!(change.defer_survival(&BTreeSet::new()), None);
+    assert_eq!(change.defer_survival(&BTreeSet::new(), &BTreeSet::new()), None);
     let created = BTreeSet::from([ObjectId::new(Kind::Stream, &tenant("orders"), "a")]);
-    let (streams, later) = change.defer_survival(&created).unwrap();
+    let (streams, later) = change.defer_survival(&created, &BTreeSet::new()).unwrap();
     assert_eq!((streams.len(), change.calls.0.len()), (1, 1));
     let request = later.calls.get::<v1::SetSurvivalRequest>(0).unwrap();
     assert_eq!(request.survival.unwrap().excluded_streams, ["a"]);
@@ -203,11 +203,48 @@ fn ordered_stream_ignores_automatic_failover() {
 }
 
 #[test]
+fn declared_kind_converts_the_stream_in_place() {
+    use v1::StreamKind::{Home, Ordered};
+    let home = json!({"home": {"region": "eu", "globalOrder": false}});
+    let ordered = json!({"home": {"region": "eu", "globalOrder": true}});
+    for (old, new, expected) in [
+        (json!({}), home.clone(), (Home, "eu", None)),
+        (json!({}), json!({"home": {"region": "us", "automaticFailover": true}}), (Home, "us", Some(true))),
+        (json!({}), ordered.clone(), (Ordered, "eu", None)),
+        (home.clone(), ordered.clone(), (Ordered, "", None)),
+        (ordered, home.clone(), (Home, "", Some(false))),
+    ] {
+        let calls = plan(Kind::Stream, old, new).unwrap().unwrap().calls;
+        let conversion = calls.get::<v1::ConvertStreamRequest>(0).unwrap();
+        let failover = calls.get::<v1::MoveHomeRequest>(1).and_then(|request| request.automatic_failover);
+        assert_eq!((conversion.kind(), conversion.home.as_str(), failover), expected);
+    }
+    assert_eq!(plan(Kind::Stream, json!({"home": {"region": "us"}}), home), Ok(None));
+}
+
+#[test]
+fn survival_is_switched_on_after_conversions_and_off_before_them() {
+    for (old, new, owner, is_deferred) in [
+        ("none", "region", "orders", true),
+        ("none", "region", "other", false),
+        ("region", "none", "orders", false),
+    ] {
+        let mut change =
+            plan(Kind::Tenant, json!({"survive": old}), json!({"survive": new})).unwrap().unwrap();
+        let converted = BTreeSet::from([ObjectId::new(Kind::Stream, &tenant(owner), "a")]);
+        assert_eq!(
+            change.defer_survival(&BTreeSet::new(), &converted).is_some(),
+            is_deferred,
+            "{new} {owner}"
+        );
+    }
+}
+
+#[test]
 fn rejects_changes_that_no_request_carries() {
     for (kind, old, new) in [
         (Kind::Stream, json!({"deadLettersOf": "a"}), json!({"regions": ["eu"]})),
-        (Kind::Stream, json!({}), json!({"home": {}})),
-        (Kind::Stream, json!({"home": {}}), json!({"home": {"globalOrder": true}})),
+        (Kind::Stream, json!({"deadLettersOf": "a"}), json!({"home": {}})),
         (Kind::Stream, json!({"home": {"globalOrder": true}}), json!({"home": {}})),
         (Kind::Group, json!({"stream": "a", "scope": "global"}), json!({"stream": "a"})),
         (Kind::Group, json!({"stream": "a"}), json!({"stream": "a", "queue": {}})),

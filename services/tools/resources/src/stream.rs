@@ -69,8 +69,8 @@ pub struct StreamSpec {
     /// Makes a new stream follow the regions and priority of this stream, as a dead-letter stream does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters_of: Option<String>,
-    /// Makes a new stream a home stream, which one region writes, or an ordered stream. If omitted, an existing stream
-    /// keeps its home.
+    /// Makes the stream a home stream, which one region writes, or an ordered stream. An existing ordinary stream is
+    /// converted, which cannot be undone. If omitted, an existing stream keeps its home.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub home: Option<HomeSpec>,
     /// Maximum size of an event, up to `8MiB`. Defaults to `1MiB`.
@@ -110,17 +110,39 @@ pub struct StreamSpec {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[schemars(!deny_unknown_fields)]
 pub struct HomeSpec {
-    /// The first home. Defaults to the region in which the stream is created. It is ignored once the stream exists, so
-    /// that a failover is never undone.
+    /// The first home. Defaults to the region in which the stream is created. Required to convert an ordinary stream
+    /// with several regions, because only this region's events keep their Kafka offsets. It is ignored once the stream has
+    /// a home, so that a failover is never undone.
     #[serde(default, skip_serializing_if = "is_default")]
     pub region: String,
     /// Whether the home moves by itself when a majority of the regions and witnesses cannot reach it. Ignored for an
     /// ordered stream, whose home always does.
     #[serde(default, skip_serializing_if = "is_default")]
     pub automatic_failover: bool,
-    /// Makes the stream an ordered stream, which all regions write and all readers receive in one order. Cannot change.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub global_order: bool,
+    /// Makes the stream an ordered stream, which all regions write and all readers receive in one order. Changing it
+    /// converts the stream. To convert an ordered stream to a home stream, write `false`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub global_order: Option<bool>,
+}
+
+impl HomeSpec {
+    fn is_ordered(&self) -> bool {
+        self.global_order == Some(true)
+    }
+
+    /// Adds the calls that give an existing stream this kind and failover setting.
+    fn add_calls(&self, id: &ObjectId, current: Option<&Self>, calls: &mut Calls) {
+        if current.map(Self::is_ordered) != Some(self.is_ordered()) {
+            let kind = if self.is_ordered() { v1::StreamKind::Ordered } else { v1::StreamKind::Home };
+            let home = if current.is_some() { String::new() } else { self.region.clone() };
+            calls.add(&v1::ConvertStreamRequest { stream: id.stream_ref(), kind: kind.into(), home });
+        }
+        let fails_over = current.is_some_and(|home| home.automatic_failover || home.is_ordered());
+        if !self.is_ordered() && self.automatic_failover != fails_over {
+            let (stream, automatic_failover) = (id.stream_ref(), Some(self.automatic_failover));
+            calls.add(&v1::MoveHomeRequest { stream, automatic_failover, ..Default::default() });
+        }
+    }
 }
 
 /// The retention in one region. An omitted limit is inherited from the stream.
@@ -250,7 +272,12 @@ impl StreamSpec {
                 "cannot be combined with regions, priority or home",
             ));
         }
-        Self::from_wire(name, self.settings()?, &self.wire_contract()?)
+        let mut canonical = Self::from_wire(name, self.settings()?, &self.wire_contract()?)?;
+        if let Some((home, declared)) = canonical.home.as_mut().zip(self.home) {
+            // Only an explicit `false` converts an ordered stream.
+            home.global_order = declared.global_order;
+        }
+        Ok(canonical)
     }
 
     pub(crate) fn from_wire(
@@ -320,7 +347,10 @@ impl StreamSpec {
             let home = self.home.get_or_insert_with(|| current.clone());
             home.region.clone_from(&current.region);
             home.automatic_failover |= metadata.fails_over_with_tenant;
-            home.automatic_failover &= !home.global_order;
+            home.automatic_failover &= !home.is_ordered();
+            if home.is_ordered() == current.is_ordered() {
+                home.global_order = current.global_order;
+            }
         }
     }
 
@@ -328,9 +358,13 @@ impl StreamSpec {
     fn check_update(&self, current: &Self, metadata: StreamMetadata) -> Result<(), Error> {
         let changes_placement = (&self.regions, self.priority) != (&current.regions, current.priority);
         match (&self.home, &current.home) {
-            (Some(_), None) => return Err(Error::immutable_field("home", "a stream without a home")),
-            (Some(new), Some(old)) if new.global_order != old.global_order => {
-                return Err(Error::immutable_field("home.globalOrder", "a stream"));
+            (Some(_), None) if current.dead_letters_of.is_some() => {
+                return Err(Error::immutable_field("home", "a dead-letter stream"));
+            }
+            (Some(new), Some(old)) if old.is_ordered() && new.global_order.is_none() => {
+                let fault = "spec.home.globalOrder is omitted, but the stream is ordered; write `true` to keep it \
+                             so, or `false` to convert it to a home stream";
+                return Err(Error::UnsupportedChange(fault.to_owned()));
             }
             _ if changes_placement && (metadata.shares_shards || current.dead_letters_of.is_some()) => {
                 let fault = "cannot change the regions or priority of a stream that was created without them; \
@@ -381,10 +415,8 @@ impl StreamSpec {
                     has_min_regions: true,
                 });
             }
-            if self.home != current.home {
-                let (stream, automatic_failover) =
-                    (id.stream_ref(), self.home.as_ref().map(|home| home.automatic_failover));
-                calls.add(&v1::MoveHomeRequest { stream, automatic_failover, ..Default::default() });
+            if let Some(home) = &self.home {
+                home.add_calls(id, current.home.as_ref(), &mut calls);
             }
         } else {
             calls.add(&v1::CreateStreamRequest { stream, settings: Some(settings), timeout_ms: 0 });

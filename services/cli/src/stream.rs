@@ -1,6 +1,7 @@
 //! Implements `meridian stream`, which creates, shows, updates and deletes streams.
 
 mod compaction_row;
+mod convert;
 mod fill;
 mod row;
 mod tiering_row;
@@ -48,6 +49,9 @@ pub enum Command {
     /// Move the home of a home stream or an ordered stream to another region. A home stream's publishers pause until
     /// that region has all events; an ordered stream's readers pause briefly. A planned move loses nothing. Safe to repeat.
     Move(MoveHomeArgs),
+    /// Convert a live stream to a home stream or an ordered stream. Publishers pause briefly, and cursors and groups stay
+    /// valid. `--dry-run` shows which Kafka offsets change. A stream cannot become ordinary again. Safe to repeat.
+    Convert(convert::ConvertStreamArgs),
     /// Delete a stream and its events in every region.
     Delete(DeleteStreamArgs),
     /// Delete a stream's events before a time or cursor, in every region.
@@ -233,6 +237,7 @@ pub async fn run(command: Command) -> CommandOutcome {
             let stream = Box::pin(stream_home::move_home(&args)).await?;
             print_stream(&StreamRow::from(stream), args.change.json)
         }
+        Command::Convert(args) => Box::pin(convert::convert_stream(args)).await,
         Command::Trim(args) => retention::trim_stream(args).await,
         Command::Explain(args) => retention::explain_retention(args).await,
         Command::Fill(args) => Box::pin(fill::fill_stream(args)).await,

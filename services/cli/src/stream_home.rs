@@ -24,11 +24,11 @@ pub enum StreamOrderArg {
 #[command(group = ArgGroup::new("kind").multiple(true))]
 pub struct StreamHomeArgs {
     /// With `global`, create an ordered stream. Every region stores its own publishers' events, and readers in all
-    /// regions receive each partition in the same order. A stream's kind cannot change.
+    /// regions receive each partition in the same order. For an existing stream, use `stream convert`.
     #[arg(long, value_name = "ORDER", group = "kind")]
     order: Option<StreamOrderArg>,
     /// Create a home stream, which only this region writes. Other regions forward publishes to it, and every region has
-    /// the same order and Kafka offsets. The home can be moved later, but a stream cannot gain or lose a home. With
+    /// the same order and Kafka offsets. The home can be moved later, but a stream cannot lose its home. With
     /// `--order global`, the home only proposes the order, and defaults to the region that the command connects to.
     #[arg(long, value_name = "REGION", group = "kind")]
     home: Option<RegionName>,

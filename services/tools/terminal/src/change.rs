@@ -11,7 +11,7 @@ use crate::exit::{CommandExitCode, CommandFailure};
 use crate::{human, output, prompt};
 
 /// A dry run waits for the catalog's leader, which many changes do not need. After this time, a change is unchecked.
-const REVIEW_TIMEOUT: Duration = Duration::from_secs(3);
+pub const REVIEW_TIMEOUT: Duration = Duration::from_secs(3);
 
 tokio::task_local! {
     static IN_DRY_RUN: ();
@@ -81,11 +81,22 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
         confirm: Confirm,
         calls: impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
     ) -> Result<T, CommandFailure> {
+        self.run_within(REVIEW_TIMEOUT, admin, confirm, calls).await
+    }
+
+    /// Like [`Self::run`], for a change whose dry run can be slow.
+    pub async fn run_within<T>(
+        &self,
+        timeout: Duration,
+        admin: &Admin,
+        confirm: Confirm,
+        calls: impl AsyncFn(&Admin) -> Result<T, CommandFailure>,
+    ) -> Result<T, CommandFailure> {
         if self.dry_run {
             print_verdict(validate(admin, self.dry_run, &calls).await, self.json)?;
             return Err(CommandFailure { exit_code: CommandExitCode::Ok, message: String::new() });
         }
-        self.warn_and_confirm(validate_within(REVIEW_TIMEOUT, admin, self.dry_run, &calls).await, confirm)?;
+        self.warn_and_confirm(validate_within(timeout, admin, self.dry_run, &calls).await, confirm)?;
         Box::pin(calls(admin)).await
     }
 

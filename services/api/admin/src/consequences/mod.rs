@@ -7,6 +7,7 @@ mod access;
 mod billing;
 mod change;
 mod cluster;
+mod kinds;
 pub(crate) mod link_pause;
 mod report;
 mod residency;

@@ -15,6 +15,7 @@ use meridian_types::{RegionId, StreamId, TenantId, counted, format_bytes, format
 use meridian_wire::v1::consequence::Kind;
 
 use super::change::Change;
+use super::kinds::compare_kind;
 use super::report::{Object, Report, region_names};
 use super::residency::{Residency, compare_residency};
 
@@ -29,6 +30,7 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
                 compare_compaction(change, old, new, &stream, report);
                 compare_settings(&old.settings, &new.settings, &stream, report);
                 compare_home(change, old, &stream, report);
+                compare_kind(change, old, &stream, report);
             }
             (Some(old), None) => {
                 let stream = Object::stream(before, old);
@@ -68,8 +70,8 @@ fn possibly_affected_streams(change: Change<'_>) -> BTreeSet<StreamId> {
     }
     if change.may_include(|outcome| matches!(outcome, CommandOutcome::HomesChanged(true))) {
         let has_same_domains = before.homes().domain_revision() == after.homes().domain_revision();
-        for (id, home) in before.homes().iter() {
-            if after.homes().home_of_any_stream(id) != Some(home) || (home.is_ordered() && !has_same_domains)
+        for (id, home) in after.homes().iter() {
+            if before.homes().home_of_any_stream(id) != Some(home) || (home.is_ordered() && !has_same_domains)
             {
                 ids.insert(id);
             }

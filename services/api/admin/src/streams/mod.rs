@@ -2,6 +2,7 @@
 //!
 //! This module never touches stored events. Each region drops events according to the catalog.
 
+pub(crate) mod convert;
 pub mod deletions;
 mod disk_forecast;
 pub mod gaps;

@@ -173,8 +173,8 @@ impl StreamApi {
         });
         if requested_home.is_some() && requested_home != current_home {
             let remedy = match current_home {
-                Some(_) => "use `meridian stream move`",
-                None => "only a stream that was created with a home has one",
+                Some(_) => "use `meridian stream move` or `meridian stream convert`",
+                None => "use ConvertStream or `meridian stream convert` to give it one",
             };
             return Err(ApiError::new(
                 Reason::InvalidArgument,

@@ -1,11 +1,14 @@
 //! The options of `meridian tenant create` and `update` that make a tenant survive the loss of a region.
 
 use clap::{Args, ValueEnum};
+use futures::future::join_all;
 use meridian_sdk::v1::survival::Goal;
 use meridian_sdk::{Admin, v1};
 use meridian_terminal::announce;
 use meridian_terminal::exit::CommandFailure;
 use meridian_types::{RegionName, counted};
+
+const MAX_CONCURRENT_CONVERSIONS: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum SurvivalGoal {
@@ -25,8 +28,8 @@ pub struct SurvivalArgs {
     /// The regions that take over first, in order, such as `eu,us`. An empty value removes the preference.
     #[arg(long, value_name = "REGIONS", value_delimiter = ',', group = "change")]
     prefer_regions: Option<Vec<String>>,
-    /// Existing streams that `--survive region` does not cover. Streams without a home, or with regions of their own,
-    /// must be listed.
+    /// Existing streams that `--survive region` does not cover. Streams with regions of their own must be listed, and
+    /// so must ordinary streams that are not converted.
     #[arg(long, value_name = "STREAMS", value_delimiter = ',', requires = "survive")]
     exclude_streams: Vec<String>,
     /// The region that orders the writes of a tenant with `--survive region`. Changing it is a planned move: writes
@@ -53,6 +56,31 @@ impl SurvivalArgs {
         }
         survival.excluded_streams.clone_from(&self.exclude_streams);
         Some(survival)
+    }
+
+    /// Converts the ordinary streams that the goal is to cover. `admin` must use the tenant `name`.
+    pub async fn convert_streams(&self, admin: &Admin, name: &str) -> Result<(), CommandFailure> {
+        let (Some(SurvivalGoal::Region), Some(home)) = (self.survive, &self.home) else {
+            return Err(CommandFailure::bad_input("--convert-streams needs --survive region and --home"));
+        };
+        // If the tenant has the goal, its remaining ordinary streams are excluded.
+        if admin.list_tenants().await?.iter().any(|tenant| tenant.name == name && tenant.survival.is_some()) {
+            return Ok(());
+        }
+        let ordinary = admin.list_streams().await?.into_iter().filter(|stream| stream.home.is_none());
+        let mut streams: Vec<String> = ordinary.filter_map(|stream| Some(stream.name?.stream)).collect();
+        streams.retain(|stream| !self.exclude_streams.contains(stream));
+        // The first goes alone, because a command makes its calls even if the dry run has refused the first one.
+        let (first, others) = streams.split_at(streams.len().min(1));
+        for streams in std::iter::once(first).chain(others.chunks(MAX_CONCURRENT_CONVERSIONS)) {
+            let conversions = streams.iter().map(|stream| async move {
+                Box::pin(admin.convert_stream(stream, v1::StreamKind::Home, home.as_str())).await?;
+                announce!("stream {stream} is now a home stream");
+                Ok::<(), CommandFailure>(())
+            });
+            join_all(conversions).await.into_iter().collect::<Result<(), CommandFailure>>()?;
+        }
+        Ok(())
     }
 
     /// Updates the tenant from the given command-line options. Does nothing if none was given.

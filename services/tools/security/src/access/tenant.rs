@@ -1,17 +1,22 @@
 //! Implements `meridian tenant`, which creates, lists, updates and deletes tenants.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use meridian_sdk::Admin;
 use meridian_sdk::v1::Tenant;
-use meridian_terminal::change::{ChangeArgs, Confirm};
+use meridian_terminal::change::{ChangeArgs, Confirm, REVIEW_TIMEOUT};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{announce, output, regions};
-use meridian_types::RegionName;
+use meridian_types::{RegionName, TenantName};
 use serde_json::json;
 
 use super::kafka_defaults::{self, KafkaDefaultsArgs};
 use super::survival::{SurvivalArgs, describe_survival};
 use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion, tenant_keys};
+
+/// Conversions cannot be undone, so `--convert-streams` waits this long to learn whether the goal would be refused.
+const CONVERSION_REVIEW_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Tenant commands.
 #[derive(Debug, Subcommand)]
@@ -69,6 +74,10 @@ pub struct UpdateTenantArgs {
     lock: RegionLockArgs,
     #[command(flatten)]
     survival: SurvivalArgs,
+    /// With `--survive region`, first convert the ordinary streams that are not excluded to home streams. Only events from
+    /// the region `--home` keep their Kafka offsets. This cannot be undone.
+    #[arg(long, requires_all = ["survive", "home"])]
+    convert_streams: bool,
     #[command(flatten)]
     kafka_defaults: KafkaDefaultsArgs,
     /// Wait until the removed regions have erased the tenant's group state and the streams that share its shards.
@@ -135,14 +144,27 @@ async fn create_tenant(args: CreateTenantArgs) -> CommandOutcome {
 }
 
 async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
-    let (name, admin) = (&args.tenant.name, args.tenant.connection.admin()?);
+    let (name, connection) = (&args.tenant.name, &args.tenant.connection);
+    let (admin, review_timeout) = if args.convert_streams {
+        let tenant =
+            TenantName::new(name.as_str()).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
+        let client = connection.connection.with_tenant(tenant).any_region_client(connection.timeout)?;
+        (client.admin(), CONVERSION_REVIEW_TIMEOUT)
+    } else {
+        (connection.admin()?, REVIEW_TIMEOUT)
+    };
     let sets_regions = args.all_regions || !args.regions.is_empty();
     let confirm = if sets_regions {
         regions::region_change_question(&format!("tenant {name}"))
+    } else if args.convert_streams {
+        Confirm::UnlessHarmless(format!("convert the ordinary streams of tenant {name} to home streams?"))
     } else {
         Confirm::IfHarmful
     };
-    let update = args.tenant.change.run(&admin, confirm, async |admin| {
+    let update = args.tenant.change.run_within(review_timeout, &admin, confirm, async |admin| {
+        if args.convert_streams {
+            Box::pin(args.survival.convert_streams(admin, name)).await?;
+        }
         if args.lock.unlock_regions {
             set_regions_lock(admin, name, false).await?;
         }

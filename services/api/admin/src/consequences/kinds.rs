@@ -1,0 +1,64 @@
+//! Consequences of converting a stream to another kind, above all for Kafka offsets.
+
+use meridian_metadata::catalog::StreamRow;
+use meridian_types::home::StreamHome;
+use meridian_types::listed;
+use meridian_wire::v1::consequence::Kind::{ClientsStopped, GuaranteeWeakened, Irreversible};
+
+use super::change::Change;
+use super::report::{Object, Report};
+
+pub(super) fn compare_kind(
+    Change { before, after }: Change<'_>,
+    row: &StreamRow,
+    stream: &Object,
+    report: &mut Report,
+) {
+    let [old, Some(new)] = [before, after].map(|catalog| catalog.homes().home_of_any_stream(row.id)) else {
+        return;
+    };
+    // A conversion by `--survive region` has other effects, and is reported with the stream's home.
+    if old.map(StreamHome::is_ordered) == Some(new.is_ordered()) || after.domain_of(row.id).is_some() {
+        return;
+    }
+    let home = after.origin_name(new.origin);
+    let kind = if new.is_ordered() { "an ordered stream" } else { "a home stream" };
+    let others: Vec<_> = before.origins_of(row).filter(|origin| origin.region != new.origin.region).collect();
+    let keeps_all_offsets = old.is_some() || others.is_empty();
+    let offsets = if keeps_all_offsets {
+        "all Kafka offsets".to_owned()
+    } else {
+        format!("the Kafka offsets of {home}")
+    };
+    report.add(
+        ClientsStopped,
+        stream,
+        format!("pause publishers briefly, become {kind}, and keep {offsets}"),
+    );
+    if old.is_none() {
+        report.add(Irreversible, stream, "never be an ordinary stream again");
+    }
+    if !keeps_all_offsets {
+        let effect = format!(
+            "give new Kafka offsets to any events from {}, which follow those from {home}; committed offsets are \
+             translated, but those that applications store themselves are not, and a Kafka consumer can receive \
+             these events again or for the first time",
+            listed(others.iter().map(|origin| before.origin_name(*origin)))
+        );
+        report.add(GuaranteeWeakened, stream, effect);
+    }
+    if new.is_ordered() {
+        let effect = "deliver events only once a majority of its regions has ordered them, and report no offsets to \
+                      Kafka producers";
+        report.add(GuaranteeWeakened, stream, effect);
+    } else if !others.is_empty() {
+        report.add(
+            GuaranteeWeakened,
+            stream,
+            format!("accept no events while its home, {home}, is unreachable"),
+        );
+        let effect =
+            format!("reject Kafka transactions outside {home}, unless its tenant has --survive region");
+        report.add(ClientsStopped, stream, effect);
+    }
+}

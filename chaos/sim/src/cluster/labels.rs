@@ -95,6 +95,8 @@ pub fn driver_input_label(input: &driver::DriverInput) -> &'static str {
         driver::DriverInput::PlacementChanged => "driver takes Changed",
         driver::DriverInput::ProposalFailed => "driver takes Refused",
         driver::DriverInput::DesiredShards(_) => "driver takes Wanted",
+        driver::DriverInput::Load(_) => "driver takes Load",
+        driver::DriverInput::BalancingBlocked(_) => "driver takes BalancingBlocked",
     }
 }
 
@@ -145,6 +147,7 @@ pub fn placement_change_label(change: &PlacementChange) -> &'static str {
         PlacementChange::FinishReplicaSetChange { .. } => "change: Settle",
         PlacementChange::RestoreShard { .. } => "change: RestoreShard",
         PlacementChange::CancelReplicaMove { .. } => "change: CancelMove",
+        PlacementChange::Balancing(_) => "change: Balancing",
         _ => "change: other",
     }
 }

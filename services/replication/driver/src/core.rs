@@ -78,6 +78,9 @@ impl PlacementDriver {
         for (shard, row) in placement.shards() {
             let tracker = trackers.entry(shard).or_default();
             let ctx = ShardContext { placement, shard, row, now };
+            if self.shrink_to_live_majority(ctx, tracker, &mut plan) {
+                continue;
+            }
             match row.leader() {
                 None => self.run_election(ctx, tracker, &mut plan),
                 Some(elected) => {

@@ -20,6 +20,7 @@ mod rules;
 #[cfg(test)]
 mod tests;
 mod tracker;
+mod zone_repair;
 
 pub use balance::{BalanceMove, BalanceStatus, LoadReport, MoveKind, NodeLoad, ShardCounters, WaitReason};
 pub use config::DriverConfig;

@@ -229,6 +229,11 @@ impl RegionAgent {
             &self.region.0.config,
         );
         self.region.0.stop_states.add_to_heartbeat(&mut wire_heartbeat);
+        crate::replica_lag::add_to_heartbeat(
+            &self.region,
+            self.last_heartbeats.values().map(|last| &last.0),
+            &mut wire_heartbeat,
+        );
         wire_heartbeat.tiering_key_id = self.region.tiering_key_id(self.region.0.identity.node);
         self.add_balancing_reports(&mut wire_heartbeat);
         self.region.0.broadcast(&Word::Heartbeat(wire_heartbeat));

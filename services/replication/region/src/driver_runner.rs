@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_driver::{BalanceStatus, DriverConfig, DriverInput, Effect, Heartbeat, PlacementDriver};
-use meridian_metadata::placement::{BalancingChange, Command, Placement, PlacementChange, reply_from_bytes};
+use meridian_metadata::placement::{
+    BalancingChange, Command, Placement, PlacementChange, majority_size, reply_from_bytes,
+};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use tokio::time::Instant;
@@ -105,8 +107,11 @@ impl PlacementDriverRunner {
                 tracing::info!(%shard, from = %pending.from_node, to = %pending.to_node, "moving a replica for balance");
             }
             if let Some(shard) = self.driver.shard_to_hand_over(&change)
-                && let Some(leader) = placement.shard(shard).and_then(|row| row.leader())
+                && let Some(row) = placement.shard(shard)
+                && let Some(leader) = row.leader()
                 && self.region.is_live(leader.node)
+                && row.members.iter().filter(|node| self.region.is_live(**node)).count()
+                    >= majority_size(&row.members)
             {
                 tokio::spawn(request_planned_election(self.region.clone(), shard, leader, change));
             } else {

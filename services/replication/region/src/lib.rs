@@ -50,6 +50,7 @@ mod readiness;
 mod refill;
 mod region;
 mod region_restore;
+mod replica_lag;
 mod saved_tails;
 mod schemas;
 mod sealed_logs;
@@ -62,6 +63,7 @@ mod stop_states;
 mod tests_support;
 pub mod tier_coverage;
 pub mod tier_recovery;
+mod zones;
 
 pub use agent::RegionAgent;
 pub use auto_restore::{
@@ -102,3 +104,4 @@ pub use shard_restore::{
 };
 pub use sources::{remote_nodes_lookup, repair_sources};
 pub use split_brain::announce_cluster_to_founders;
+pub use zones::{report_zone, wait_for_zone_report};

@@ -52,6 +52,7 @@ impl Region {
         placement: &PlacementHandle,
         change: PlacementChange,
     ) -> Result<(), PlacementChangeError> {
+        self.check_move_keeps_spread(&placement.state(), &change).map_err(PlacementChangeError::Rejected)?;
         let has_balancing = self
             .0
             .cluster

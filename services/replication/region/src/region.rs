@@ -74,6 +74,7 @@ pub(crate) struct RegionInner {
     mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
+    pub replica_lag: crate::replica_lag::ReplicaLag,
     pub balance_status: Mutex<Option<(v1::GetBalanceResponse, Instant)>>,
     /// The last argument of each node's [`Region::advertise_tiering_key`].
     pub tiering_key_ids: Mutex<BTreeMap<NodeId, Option<u64>>>,
@@ -165,6 +166,7 @@ impl Region {
             stop_states: StopStates::default(),
             balance_status: Mutex::default(),
             tiering_key_ids: Mutex::default(),
+            replica_lag: Default::default(),
             past_shards: ReplicatedPastShards::default(),
             saved_tails: OnceLock::new(),
             shards_blocking_drains: Mutex::default(),

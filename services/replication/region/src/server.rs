@@ -257,6 +257,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let extra_listeners = heartbeat.extra_listeners.clone();
             let link_demands = convert::link_demands_from_wire(&heartbeat);
             inner.stop_states.record_heartbeat(node, &heartbeat);
+            inner.replica_lag.record_heartbeat(node, &heartbeat);
             inner.tiering_key_ids.lock().insert(node, heartbeat.tiering_key_id);
             region.record_balance_status(&heartbeat);
             if let Some(report) = &heartbeat.load {

@@ -100,6 +100,8 @@ metrics! {
         publish_seconds: LatencyHistogram = LatencyHistogram::new(histogram_bucket_bounds(0.000_1)), "Seconds from receiving a batch to acknowledging it";
         delivered_events: Counter, "Events delivered to subscribers";
         delivered_bytes: Counter, "Bytes of batches delivered to subscribers";
+        cross_zone_read_bytes: Counter, "Bytes of batches that this node read from replicas in other zones of its region";
+        cross_zone_fetch_bytes: Counter, "Bytes of batches delivered to Kafka consumers whose `client.rack` differs from this node's zone";
         end_to_end_seconds: LatencyHistogram = LatencyHistogram::new(histogram_bucket_bounds(0.001)), "Seconds from publishing an event in any region to delivering it to an already connected \
          subscriber on this node. Measured with the clocks of both nodes, in whole milliseconds";
         subscribers: Gauge, "Open subscriptions";

@@ -37,7 +37,7 @@ fn elects_first_leader() {
 
 #[test]
 fn unsure_replicas_count_only_if_corruption_of_a_minority_loses_nothing() {
-    use crate::election::{ElectionRound, EpochPromise, LeaderEligibility};
+    use crate::election::{ElectionRound, EpochPromise, LeaderEligibility, LeaderPreference};
 
     let mut harness = harness_in_election();
     for node in 1..=3 {
@@ -59,6 +59,7 @@ fn unsure_replicas_count_only_if_corruption_of_a_minority_loses_nothing() {
             election.record_promise(NodeId(node), promise);
         }
         let eligibility = |node: NodeId| LeaderEligibility {
+            preference: LeaderPreference::Neutral,
             is_live: node.0 as usize <= responses.len(),
             is_preferred: true,
             is_last_resort: false,
@@ -79,7 +80,7 @@ fn unsure_replicas_count_only_if_corruption_of_a_minority_loses_nothing() {
 
 #[test]
 fn restarted_replica_does_not_outvote_a_live_one() {
-    use crate::election::{ElectionRound, EpochPromise, LeaderEligibility};
+    use crate::election::{ElectionRound, EpochPromise, LeaderEligibility, LeaderPreference};
 
     let mut harness = harness_in_election();
     for node in 1..=3 {
@@ -100,6 +101,7 @@ fn restarted_replica_does_not_outvote_a_live_one() {
             election.record_promise(NodeId(node), promise);
         }
         let eligibility = |node: NodeId| LeaderEligibility {
+            preference: LeaderPreference::Neutral,
             is_live: node.0 <= live_count,
             is_preferred: node.0 != 3,
             is_last_resort: false,

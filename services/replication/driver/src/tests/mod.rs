@@ -7,6 +7,7 @@ mod repairs;
 mod replicas;
 mod sim_cluster;
 mod stopping;
+mod zones;
 
 use std::time::Duration;
 

@@ -174,7 +174,7 @@ impl EvictedEvents<'_> {
             let stored = stored.filter(|header| header.kind == FrameKind::Events && header.lane() == lane);
             scan.published_offset =
                 stored.fold(common_end.0, |first, header| first.min(header.base_offset.0));
-            let needs_replay = !scan.open_transactions.is_empty() || self.may_have_purged_markers(lane);
+            let needs_replay = !scan.last_marker_numbers.is_empty() || self.may_have_purged_markers(lane);
             scan.scanned_offset = if needs_replay { 0 } else { INACTIVE };
         }
         Ok(())

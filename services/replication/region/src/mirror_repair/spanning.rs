@@ -13,15 +13,6 @@ use crate::batch_outcome::BatchOutcome;
 
 /// A lane's index ignores the duplicates of at most this many markers.
 const MAX_DUPLICATE_DISTANCE: i32 = 64;
-/// The marker states of a transaction that the origin has ended after the divergence.
-const COMMITTED: u64 = u64::MAX;
-const NOT_COMMITTED: u64 = u64::MAX - 1;
-
-/// Returns the negative key under which `open_transactions` holds a tracked producer's *marker state*: the number of its
-/// last marker, [`COMMITTED`] or [`NOT_COMMITTED`].
-fn marker_key(producer: i64) -> i64 {
-    !producer
-}
 
 /// Tracks the producer of a transactional batch or of a marker.
 pub(super) fn track_producer(scan: &mut v1::SharedEventScan, payload: &[u8]) {
@@ -29,31 +20,30 @@ pub(super) fn track_producer(scan: &mut v1::SharedEventScan, payload: &[u8]) {
         && batch.is_transactional()
         && batch.producer_id() != TransactionMarker::FILLER.producer
     {
-        scan.open_transactions.entry(marker_key(batch.producer_id().0)).or_default();
+        scan.last_marker_numbers.entry(batch.producer_id().0).or_default();
     }
 }
 
 /// Returns `None` if the producer is not tracked, or its transaction across the divergence has ended.
 fn last_marker_number(scan: &v1::SharedEventScan, producer: i64) -> Option<i32> {
-    i32::try_from(*scan.open_transactions.get(&marker_key(producer))?).ok()
+    scan.last_marker_numbers.get(&producer).copied().filter(|_| !scan.origin_outcomes.contains_key(&producer))
 }
 
 /// Returns the producers whose transactions await a marker.
 pub(super) fn undecided_producers(scan: &v1::SharedEventScan) -> Vec<i64> {
-    let producers = scan.open_transactions.range(0..).map(|(producer, _)| *producer);
+    let producers = scan.open_transactions.keys().copied();
     producers.filter(|producer| last_marker_number(scan, *producer).is_some()).collect()
 }
 
 pub(super) fn first_open_offset(scan: &v1::SharedEventScan) -> Option<u64> {
-    scan.open_transactions.range(0..).map(|(_, first)| *first).min()
+    scan.open_transactions.values().copied().min()
 }
 
 fn end_transaction(scan: &mut v1::SharedEventScan, producer: i64, is_shared: bool, is_committed: bool) {
     if is_shared {
         scan.open_transactions.remove(&producer);
     } else {
-        let state = if is_committed { COMMITTED } else { NOT_COMMITTED };
-        scan.open_transactions.insert(marker_key(producer), state);
+        scan.origin_outcomes.insert(producer, is_committed);
     }
 }
 
@@ -82,7 +72,7 @@ pub(super) fn replay_batch(scan: &mut v1::SharedEventScan, offset: Offset, paylo
         if (0..MAX_DUPLICATE_DISTANCE).contains(&(last_number - number)) {
             return;
         }
-        scan.open_transactions.insert(marker_key(producer), number.unsigned_abs().into());
+        scan.last_marker_numbers.insert(producer, number);
     } else if number < 0 {
         // A bounded marker ends only a transaction that starts before its bound.
         let bound_distance =
@@ -105,11 +95,10 @@ pub(super) fn must_publish(
 ) -> bool {
     let Some(batch) = BatchView::new(payload).ok().filter(|batch| !batch.is_control()) else { return false };
     let producer = batch.producer_id().0;
-    let was_open =
-        producer >= 0 && scan.open_transactions.get(&producer).is_some_and(|first| *first <= offset);
+    let was_open = scan.open_transactions.get(&producer).is_some_and(|first| *first <= offset);
     let is_committed = match mirror {
         BatchOutcome::Committed => true,
-        BatchOutcome::Aborted => scan.open_transactions.get(&marker_key(producer)) == Some(&COMMITTED),
+        BatchOutcome::Aborted => scan.origin_outcomes.get(&producer) == Some(&true),
         BatchOutcome::Withheld => false,
     };
     origin.is_some_and(|origin| is_committed_in_one_history(mirror, origin) || was_open && is_committed)

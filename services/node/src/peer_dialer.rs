@@ -409,11 +409,19 @@ impl Dialer for PeerDialer {
     }
 
     fn dial(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, String>> {
-        let (link_credit_bytes, hello) = (self.link_credit_bytes, self.hello.clone());
+        self.dial_with_window(node, self.link_credit_bytes)
+    }
+
+    fn dial_with_window(
+        &self,
+        node: NodeId,
+        window_bytes: usize,
+    ) -> BoxFuture<'static, Result<Channel, String>> {
+        let hello = self.hello.clone();
         let endpoint = self.endpoint(node).map_err(|error| error.to_string());
         async move {
             let (endpoint, mut connector) = endpoint?;
-            connector.receive_buffer_bytes = connector.peer.is_in_other_region.then_some(link_credit_bytes);
+            connector.receive_buffer_bytes = connector.peer.is_in_other_region.then_some(window_bytes);
             let flow_window_bytes = connector.receive_buffer_bytes.unwrap_or(IN_REGION_FLOW_WINDOW_BYTES);
             let (peer, is_plaintext) = (connector.peer.clone(), connector.tls.is_none());
             let addresses = peer.addresses();

@@ -38,7 +38,7 @@ use meridian_batch::OptionalBatchStageTracer;
 use meridian_compaction::{CompactionMonitor, KeyTableBudget, run_compactor, run_horizon_coordinator};
 use meridian_gateway::grpc_web::GrpcWebHandler;
 use meridian_metadata::{CatalogHandle, DiskProgress};
-use meridian_mirror::{DurableMarks, NodeIdentity, PeerValidator};
+use meridian_mirror::{DurableMarks, LinkMemory, NodeIdentity, PeerValidator};
 use meridian_region::{BootstrapError, Region, RegionAgent, wait_until_region_restored};
 use meridian_segments::MasterKeys;
 use meridian_shard::ShardHost;
@@ -88,6 +88,7 @@ struct Node {
     peer_validator: PeerValidator,
     /// Tracks which of this region's events other regions have stored.
     durable_marks: Arc<DurableMarks>,
+    link_memory: Arc<LinkMemory>,
     /// Dials the connections for inter-region links and for frame repairs.
     catalog_and_link_dialer: Arc<PeerDialer>,
     /// Dials other nodes for requests that clients are waiting for.

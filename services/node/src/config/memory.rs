@@ -4,6 +4,7 @@ use meridian_admin::read_server::MAX_IN_FLIGHT_BYTES_PER_PEER;
 use meridian_gateway::gateway::budgets::USAGE_METERING_BUDGET_BYTES;
 use meridian_gateway::gateway::quota_table::THROTTLED_PUBLISH_BUDGET_BYTES;
 use meridian_groups::runtime::memory::MAX_MEMORY_OVERSHOOT_BYTES;
+use meridian_mirror::LinkMemory;
 use meridian_reads::reads::TOTAL_DIGEST_MEMORY_BYTES;
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 
@@ -33,17 +34,8 @@ const MEMORY_BYTES_PER_REQUEST: u64 = 768 << 10;
 /// Memory per subscription, excluding its request. Covers its cursor, the state of each lane of a maximum-size stream
 /// in three regions, and the lanes reported by other nodes.
 const MEMORY_BYTES_PER_SUBSCRIPTION: u64 = 768 << 10;
-/// Memory per inter-region link, in addition to `link_credit_bytes`: 8 MiB of flow-control window for each of the
-/// outbound and the inbound connection.
-const MEMORY_BYTES_PER_LINK: u64 = (8 + 8) << 20;
 /// Memory for volume reads: the cached spans of volume files, the cached large frames, and unused read buffers.
 const VOLUME_READ_MEMORY_BYTES: u64 = (12 + 20 + 12) << 20;
-/// Memory for serving one node of another region: two concurrent reads of up to 16 MiB each (a contiguous range of
-/// frames, or one maximum-size frame), plus a 4 MiB send buffer.
-const MEMORY_BYTES_PER_REMOTE_NODE: u64 = (2 * 16 + 4) << 20;
-/// Memory per additional connection of an inter-region link, beyond its share of `link_credit_bytes`: the outbound and
-/// inbound flow-control windows, plus one maximum-size frame.
-const MEMORY_BYTES_PER_EXTRA_LINK_CONNECTION: u64 = (8 + 8 + 16) << 20;
 /// Memory for repairing one chunk of damaged frames: the received frames, one more maximum-size message, and the write
 /// buffer.
 const REPAIR_MEMORY_BYTES: u64 = 64 << 20;
@@ -83,9 +75,8 @@ impl NodeConfig {
     ///   subscription's lane state;
     /// - the placement Raft group and, for each other node in the region, data in flight in both directions and its
     ///   subscriptions' reads;
-    /// - for each inbound link, twice its credit, its windows (one as wide as the credit), and the windows of an
-    ///   additional connection to each other node of the source region;
-    /// - the caches of volume reads, and volume reads for nodes in other regions;
+    /// - the budgets that all links share, and the connections to each node of another region;
+    /// - the caches of volume reads;
     /// - frames fetched to repair damaged ones;
     /// - log compaction's key table;
     /// - with a bucket, its cache and the segments being read and written;
@@ -108,10 +99,12 @@ impl NodeConfig {
     /// Like [`Self::memory_upper_bound`], for a cluster whose size has changed since it was bootstrapped.
     pub fn memory_upper_bound_for(&self, size: ClusterSize) -> ByteSize {
         let limits = &self.limits;
-        let [region_peer_count, link_count, remote_node_count, shard_count] =
-            [size.region_peer_count, size.remote_region_count, size.remote_node_count, size.shard_count]
-                .map(|count| count as u64);
-        let extra_link_connections = remote_node_count.saturating_sub(link_count);
+        let (region_peer_count, shard_count) = (size.region_peer_count as u64, size.shard_count as u64);
+        let link_bytes = LinkMemory::upper_bound_bytes(
+            limits.link_credit_bytes_usize(),
+            size.remote_region_count,
+            size.remote_node_count,
+        );
         let bytes_per_connection = match self.tls.effective_client_mode() {
             Some(_) => MEMORY_BYTES_PER_CONNECTION + TLS_MEMORY_BYTES_PER_CONNECTION,
             None => MEMORY_BYTES_PER_CONNECTION,
@@ -144,14 +137,8 @@ impl NodeConfig {
                 .saturating_mul(limits.connection_window_bytes.0.saturating_add(bytes_per_connection)),
             (limits.requests as u64).saturating_mul(MEMORY_BYTES_PER_REQUEST),
             (limits.subscribers as u64).saturating_mul(MEMORY_BYTES_PER_SUBSCRIPTION),
-            link_count.saturating_mul(
-                limits.link_credit_bytes.0.saturating_mul(3).saturating_add(MEMORY_BYTES_PER_LINK),
-            ),
-            extra_link_connections.saturating_mul(
-                limits.link_credit_bytes.0.saturating_add(MEMORY_BYTES_PER_EXTRA_LINK_CONNECTION),
-            ),
+            link_bytes as u64,
             VOLUME_READ_MEMORY_BYTES,
-            remote_node_count.saturating_mul(MEMORY_BYTES_PER_REMOTE_NODE),
             self.storage.max_round_bytes.0.saturating_mul(2),
             REPAIR_MEMORY_BYTES,
             limits.internal.key_table_bytes,
@@ -238,16 +225,16 @@ mod tests {
             peer_bytes,
             "only those of its own region"
         );
-        three_node_config.cluster.nodes.push(node_entry(5, "eu"));
-        three_node_config.validate().unwrap();
-        assert_eq!(
-            three_node_config.memory_upper_bound().0 - baseline_bytes,
-            peer_bytes
-                + three_node_config.limits.link_credit_bytes.0
-                + MEMORY_BYTES_PER_EXTRA_LINK_CONNECTION
-                + MEMORY_BYTES_PER_REMOTE_NODE,
-            "a second one elsewhere may get a connection"
-        );
+        let link_mib = [(2, 6), (9, 81), (19, 570)].map(|(remote_region_count, remote_node_count)| {
+            let alone = ClusterSize {
+                remote_region_count: 0,
+                remote_node_count: 0,
+                ..config.configured_cluster_size()
+            };
+            let linked = ClusterSize { remote_region_count, remote_node_count, ..alone };
+            (config.memory_upper_bound_for(linked).0 - config.memory_upper_bound_for(alone).0) >> 20
+        });
+        assert_eq!(link_mib, [1038, 1728 + 81 * 5, 1728 + 570 * 5]);
         let mut max_requests_config = config;
         max_requests_config.limits.requests = usize::MAX;
         assert_eq!(max_requests_config.memory_upper_bound(), ByteSize(u64::MAX), "no overflow");

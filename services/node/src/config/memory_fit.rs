@@ -295,7 +295,7 @@ mod tests {
             config.tls.client_cert = Some("x".into());
             config.memory_upper_bound_for(size).0.div_ceil(1 << 20)
         });
-        assert_eq!(smallest_bounds_mib, [1022, 1293, 1564]);
+        assert_eq!(smallest_bounds_mib, [1022, 1304, 1586]);
     }
 
     #[test]

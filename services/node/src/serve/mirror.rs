@@ -55,6 +55,7 @@ impl MirrorTasks {
         let links = Links::new(
             node.local_node.clone(),
             link_config,
+            node.link_memory.clone(),
             node.catalog_and_link_dialer.clone(),
             Arc::new(SteadyClock::default()),
             node.peer_validator.clone(),

@@ -51,6 +51,7 @@ pub(super) fn serve(
         node.peer_validator.clone(),
         node.durable_marks.clone(),
         Arc::new(node.region.clone()),
+        node.link_memory.clone(),
     );
     let max_connections = fd_limit::max_peer_connections(node.config.limits.connections);
     let incoming = limit_connections(

@@ -638,6 +638,11 @@ impl LinkConnections {
         }
     }
 
+    /// Returns the bytes that the link has received, and that are not yet durable.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.connections.values().map(|connection| connection.core.buffered_credit_bytes()).sum()
+    }
+
     /// Whether the main connection is up and its shards have caught up with its source.
     pub fn is_caught_up(&self) -> bool {
         self.connections.get(&ConnectionId::Main).is_some_and(|connection| connection.core.is_caught_up())

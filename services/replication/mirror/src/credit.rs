@@ -108,6 +108,11 @@ impl FlowControlCredit {
         self.unused_bytes -= bytes_to_i64(bytes);
     }
 
+    /// The bytes that were received and are not yet stored.
+    pub fn buffered_bytes(&self) -> i64 {
+        bytes_to_i64(self.allotted_bytes) - self.ungranted_bytes - self.unused_bytes
+    }
+
     /// Whether a pause or the bandwidth limit keeps the source from sending.
     pub fn is_withheld(&self) -> bool {
         self.limit.is_paused || self.limit.allowed_unused_credit_bytes <= 0
@@ -170,9 +175,8 @@ impl FlowControlCredit {
     /// amount is zero, negative or below `min_bytes`. A small limit lowers `min_bytes`.
     pub fn take_grantable_bytes(&mut self, min_bytes: u64) -> Option<u64> {
         let limit = self.limit;
-        let buffered_bytes = bytes_to_i64(self.allotted_bytes) - self.ungranted_bytes - self.unused_bytes;
         let free_window_bytes = bytes_to_i64(limit.window_bytes)
-            - buffered_bytes.clamp(0, bytes_to_i64(limit.max_buffered_bytes_in_window));
+            - self.buffered_bytes().clamp(0, bytes_to_i64(limit.max_buffered_bytes_in_window));
         let allowed_bytes =
             limit.allowed_unused_credit_bytes.min(free_window_bytes).saturating_sub(self.unused_bytes);
         let min_bytes = min_bytes.min(limit.max_unused_credit_bytes() / 16).max(1);

@@ -10,11 +10,13 @@
 //! [`PeerServer`] and [`Links`] drive the cores over gRPC. Neither touches the volume: frames are appended through the
 //! shard and read through its reader.
 
+mod budget;
 mod compression;
 mod connections;
 #[cfg(test)]
 mod controls_tests;
 mod credit;
+mod decoder;
 mod durable;
 mod encoder;
 mod feed;
@@ -25,6 +27,7 @@ mod hello;
 mod history;
 mod link;
 mod links;
+mod memory;
 mod nearest;
 mod origin_probe;
 mod policy;
@@ -56,6 +59,7 @@ pub use hello::{NodeIdentity, PeerHello, PeerValidator};
 pub use history::HistoryLimit;
 pub use link::{LinkConfig, LinkCore, LinkEffect, LinkInput, LinkRole, MirrorState};
 pub use links::{IsShardOnOtherNodesFn, Links, mirror_state};
+pub use memory::LinkMemory;
 pub use policy::{LinkPolicy, LinkSettings};
 pub use protocol::{FetchRejectReason, SourcePosition};
 pub use repair::{FrameRepairer, RepairSources};

@@ -578,6 +578,11 @@ impl LinkCore {
         self.credit.allotted_bytes()
     }
 
+    /// The bytes received but not yet durable, computed in constant time.
+    pub(crate) fn buffered_credit_bytes(&self) -> usize {
+        usize::try_from(self.credit.buffered_bytes()).unwrap_or(0)
+    }
+
     /// The share of the link's credit that this connection should have.
     pub(crate) fn target_credit_bytes(&self) -> u64 {
         self.credit.target_share_bytes()

@@ -16,6 +16,7 @@ use crate::connections::LinkConnections;
 use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkConfig, LinkRole, MirrorState};
+use crate::memory::LinkMemory;
 use crate::policy::{BandwidthMeter, LinkPolicy};
 use crate::schemas::fetch_schemas;
 use crate::session::{Dialer, open_link_session};
@@ -34,6 +35,7 @@ pub type IsShardOnOtherNodesFn = Arc<dyn Fn(ShardId) -> bool + Send + Sync>;
 pub struct Links {
     identity: NodeIdentity,
     config: LinkConfig,
+    memory: Arc<LinkMemory>,
     dialer: Arc<dyn Dialer>,
     clock: Arc<dyn Clock>,
     peer_validator: PeerValidator,
@@ -87,6 +89,7 @@ impl Links {
     pub fn new(
         identity: NodeIdentity,
         config: LinkConfig,
+        memory: Arc<LinkMemory>,
         dialer: Arc<dyn Dialer>,
         clock: Arc<dyn Clock>,
         peer_validator: PeerValidator,
@@ -97,6 +100,7 @@ impl Links {
         Self {
             identity,
             config,
+            memory,
             dialer,
             clock,
             peer_validator,
@@ -164,6 +168,8 @@ impl Links {
             dialer: self.dialer.clone(),
             clock: self.clock.clone(),
             peer_validator: self.peer_validator.clone(),
+            remote_nodes: self.nodes.clone(),
+            memory: self.memory.clone(),
             sources: SourceSelector::new(region.clone(), self.nodes.clone(), start_index),
             connections: LinkConnections::new(self.config, self.identity.node),
             policy: self.policy.clone(),
@@ -263,6 +269,10 @@ impl Links {
             shards.extend(response.await.unwrap_or_default());
         }
         shards
+    }
+
+    pub fn memory(&self) -> &LinkMemory {
+        &self.memory
     }
 
     /// Returns the status of each link.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, future, stream};
 use meridian_shard::histories::expected_chain_hash;
 use meridian_shard::{LogReader, ReplicaProgress, ShardHandle, ShardHost, ShardTotals};
-use meridian_storage::{ChainHash, Frame};
+use meridian_storage::{ChainHash, Frame, VolumeReader};
 use meridian_types::{Hlc, LeaderEpoch, NodeId, Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -22,6 +22,7 @@ use v1::link_request::Request as In;
 use v1::link_response::Response as Out;
 use v1::peer_service_server::PeerServiceServer;
 
+use crate::budget::{Budget, Reservation, Reservations};
 use crate::compression::Compressor;
 use crate::encoder::{
     EncodedMessages, EncodedMessagesMiddleware, MessageEncoder, ProtobufFieldPath, TARGET_BYTES_PER_WRITE,
@@ -29,6 +30,7 @@ use crate::encoder::{
 use crate::frames::join_frames;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::history::HistoryLimit;
+use crate::memory::{LinkMemory, MAX_READ_BYTES};
 use crate::protocol::{FetchRejectReason, SourcePosition};
 use crate::schemas::KnownSchemas;
 use crate::session::MAX_MESSAGE_BYTES;
@@ -48,6 +50,9 @@ const INBOX_CAPACITY: usize = 64;
 /// Messages larger than this are compressed on the blocking pool.
 const MAX_INLINE_COMPRESSION_BYTES: usize = 64 * 1024;
 
+/// An input to the feed, with the memory of any frames in it.
+type ReservedInput = (FeedInput, Option<Reservation>);
+
 /// Serves links, pushing this node's frames to the regions that mirror them.
 #[derive(Clone)]
 pub struct PeerServer {
@@ -57,6 +62,7 @@ pub struct PeerServer {
     peer_validator: PeerValidator,
     durable_marks: Arc<DurableMarks>,
     region_peers: Arc<dyn RegionPeers>,
+    memory: Arc<LinkMemory>,
 }
 
 /// The server's view of the other nodes of this region.
@@ -93,8 +99,9 @@ impl PeerServer {
         peer_validator: PeerValidator,
         durable_marks: Arc<DurableMarks>,
         region_peers: Arc<dyn RegionPeers>,
+        memory: Arc<LinkMemory>,
     ) -> Self {
-        Self { identity, shard_host, peer_validator, durable_marks, region_peers }
+        Self { identity, shard_host, peer_validator, durable_marks, region_peers, memory }
     }
 
     /// Returns the tonic service, with a message size limit that fits a batch.
@@ -142,6 +149,9 @@ impl v1::peer_service_server::PeerService for PeerServer {
             durable_marks: self.durable_marks.clone(),
             region_peers: self.region_peers.clone(),
             feed: Feed::default().with_history_limit(self.region_peers.history_limit(&peer.identity.region)),
+            budget: self.memory.budget_for_feed(&peer.identity.region),
+            range_budget: self.memory.budget_for_ranges(),
+            pending_memory: Reservations::default(),
             peer_region: peer.identity.region,
             shard_watch_tasks: HashMap::new(),
             inbox_sender,
@@ -178,14 +188,20 @@ struct FeedSession {
     peer_region: RegionName,
     feed: Feed,
     shard_watch_tasks: HashMap<ShardId, AbortHandle>,
-    inbox_sender: mpsc::Sender<FeedInput>,
+    inbox_sender: mpsc::Sender<ReservedInput>,
+    /// Covers frames from their read until the connection has written them.
+    budget: Budget,
+    /// Replaces `budget` once the peer fetches a fixed range.
+    range_budget: Budget,
+    /// The memory of the frames in `pending_responses`.
+    pending_memory: Reservations,
     /// The responses for the next write to the connection, each with the frames that it carries.
     pending_responses: Vec<(Out, Vec<Frame>)>,
     /// How many more bytes of frames fit in the next write to the connection.
     remaining_write_bytes: usize,
     /// Results of reads served from memory. Each result is processed only while [`FeedSession::can_queue_more_frames`]; otherwise a
     /// whole credit's worth of frames would be queued for sending at once.
-    cached_read_results: VecDeque<FeedInput>,
+    cached_read_results: VecDeque<ReservedInput>,
     /// Each read in flight holds a clone of this `Arc`, so the reference count shows how many reads are in flight.
     in_flight_read_counter: Arc<()>,
     /// Whether the mirror has asked for compressed frames.
@@ -203,7 +219,7 @@ impl FeedSession {
     async fn run(
         mut self,
         mut requests: Streaming<v1::LinkRequest>,
-        mut inbox: mpsc::Receiver<FeedInput>,
+        mut inbox: mpsc::Receiver<ReservedInput>,
         responses: mpsc::Sender<Vec<Bytes>>,
     ) -> Option<ApiError> {
         let mut mark_timer = tokio::time::interval(POSITION_REPORT_INTERVAL);
@@ -222,7 +238,7 @@ impl FeedSession {
             while self.can_queue_more_frames()
                 && let Some(input) = self.cached_read_results.pop_front()
             {
-                self.step(input);
+                self.step_reserved(input);
             }
             let (has_responses, has_room) =
                 (!self.pending_responses.is_empty(), self.can_queue_more_frames());
@@ -235,7 +251,7 @@ impl FeedSession {
                     self.remaining_write_bytes = TARGET_BYTES_PER_WRITE;
                     let pending_responses = std::mem::take(&mut self.pending_responses);
                     match encode_link_responses(pending_responses, self.is_compression_requested.then_some(&mut compressor)).await {
-                        Ok(chunks) => permit.send(chunks),
+                        Ok(chunks) => permit.send(std::mem::take(&mut self.pending_memory).attach_to(chunks)),
                         Err(error) => {
                             tracing::error!(region = %self.peer_region, %error, "failed to compress frames for a mirror; closing its connection");
                             break None;
@@ -299,9 +315,18 @@ impl FeedSession {
         self.remaining_write_bytes > 0 && self.pending_responses.len() < MAX_PENDING_RESPONSES / 2
     }
 
-    fn handle_inbox(&mut self, input: FeedInput) {
-        let is_disk_read = matches!(input, FeedInput::ReadCompleted { .. });
+    fn step_reserved(&mut self, (input, reservation): ReservedInput) {
+        let response_count = self.pending_responses.len();
         self.step(input);
+        // The feed discards the frames of a cancelled fetch.
+        if let Some(reservation) = reservation.filter(|_| self.pending_responses.len() > response_count) {
+            self.pending_memory.push(reservation);
+        }
+    }
+
+    fn handle_inbox(&mut self, input: ReservedInput) {
+        let is_disk_read = matches!(input.0, FeedInput::ReadCompleted { .. });
+        self.step_reserved(input);
         if is_disk_read && !self.pending_responses.is_empty() {
             // Queue nothing more, because even a few frames keep the whole buffer of their disk read in memory.
             self.remaining_write_bytes = 0;
@@ -422,6 +447,7 @@ impl FeedSession {
         handle: Option<ShardHandle>,
     ) {
         self.unwatch_shard(shard);
+        self.budget = self.range_budget.clone();
         let source_mark = handle.map(|handle| current_source_position(&handle, &self.shard_host));
         let source_mark =
             source_mark.map(|source_mark| SourcePosition { is_origin_leader: false, ..source_mark });
@@ -452,7 +478,7 @@ impl FeedSession {
                 tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, handle.read_committed_seq()).await;
             let is_origin_leader =
                 matches!(confirmation, Ok(Ok(committed_seq)) if committed_seq < mirror_end_seq);
-            let _ = inputs.send(fetch(Some(SourcePosition { is_origin_leader, ..mark }))).await;
+            let _ = inputs.send((fetch(Some(SourcePosition { is_origin_leader, ..mark })), None)).await;
             drop(read_guard);
         });
     }
@@ -471,7 +497,7 @@ impl FeedSession {
                     continue;
                 }
                 last_sent_mark = Some(mark);
-                if inputs.send(FeedInput::PositionAdvanced(shard, mark)).await.is_err() {
+                if inputs.send((FeedInput::PositionAdvanced(shard, mark), None)).await.is_err() {
                     return;
                 }
             }
@@ -515,28 +541,14 @@ impl FeedSession {
             FeedEffect::LookUpChainHash { shard, fetch_id, seq } => {
                 let mirror_chain_hash = self.feed.prev_chain_hash(shard);
                 let applied = self.peer_applied_frames.get(&shard).copied();
-                self.spawn_read(move |reader| {
+                self.spawn_read(0, move |reader| {
                     let chain_hash = expected_chain_hash(reader, shard, seq, mirror_chain_hash, applied);
                     let chain_hash = chain_hash.map_err(|error| error.to_string());
-                    FeedInput::ChainHashLookedUp { shard, fetch_id, chain_hash }
+                    (FeedInput::ChainHashLookedUp { shard, fetch_id, chain_hash }, 0)
                 });
             }
             FeedEffect::ReadFrames { shard, fetch_id, from_seq, max_bytes } => {
-                let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-                if let Some(frames) = self.reader.cached_applied_frames(shard, from_seq, max_bytes) {
-                    self.cached_read_results.push_back(FeedInput::ReadCompleted {
-                        shard,
-                        fetch_id,
-                        frames: Ok(frames),
-                    });
-                    return;
-                }
-                self.spawn_read(move |reader| {
-                    let frames = reader
-                        .read_applied_frames(shard, from_seq, max_bytes)
-                        .map_err(|error| error.to_string());
-                    FeedInput::ReadCompleted { shard, fetch_id, frames }
-                });
+                self.read_frames(shard, fetch_id, from_seq, usize::try_from(max_bytes).unwrap_or(usize::MAX));
             }
             FeedEffect::PushFrames { shard, frames } => {
                 self.send_new_schemas();
@@ -578,15 +590,47 @@ impl FeedSession {
         }
     }
 
-    /// Runs a disk read on the blocking pool and sends the result to the inbox.
-    fn spawn_read(&self, read: impl FnOnce(&LogReader) -> FeedInput + Send + 'static) {
+    fn read_frames(&mut self, shard: ShardId, fetch_id: u64, from_seq: Seq, max_bytes: usize) {
+        // Compression holds its input and its output.
+        let copies = 1 + usize::from(self.is_compression_requested);
+        let memory_of = move |frames: &[Frame]| copies * frames.iter().map(Frame::encoded_len).sum::<usize>();
+        if let Some(frames) = self.reader.cached_applied_frames(shard, from_seq, max_bytes)
+            && let Some(reservation) = self.budget.try_reserve(memory_of(&frames))
+        {
+            let input = FeedInput::ReadCompleted { shard, fetch_id, frames: Ok(frames) };
+            self.cached_read_results.push_back((input, Some(reservation)));
+            return;
+        }
+        self.spawn_read(copies * MAX_READ_BYTES, move |reader| {
+            let frames =
+                reader.read_applied_frames(shard, from_seq, max_bytes).map_err(|error| error.to_string());
+            // Even a few frames keep the whole buffer of their disk read in memory.
+            let bytes = memory_of(frames.as_deref().unwrap_or_default())
+                .max(VolumeReader::MAX_FILE_SPAN_BYTES as usize);
+            (FeedInput::ReadCompleted { shard, fetch_id, frames }, bytes)
+        });
+    }
+
+    /// Reserves `max_memory_bytes`, runs a disk read on the blocking pool, and sends the result to the inbox. `read` also
+    /// returns the memory that its result needs.
+    fn spawn_read(
+        &self,
+        max_memory_bytes: usize,
+        read: impl FnOnce(&LogReader) -> (FeedInput, usize) + Send + 'static,
+    ) {
         let (inputs, reader, read_guard) =
             (self.inbox_sender.clone(), self.reader.clone(), self.in_flight_read_counter.clone());
+        let budget = self.budget.clone();
         tokio::spawn(async move {
+            let mut reservation = tokio::select! {
+                biased;
+                () = inputs.closed() => return,
+                reservation = budget.reserve(max_memory_bytes) => reservation,
+            };
             let prefetch_reader = reader.clone();
-            if let Ok(input) = tokio::task::spawn_blocking(move || read(&reader)).await
-                && inputs.send(input).await.is_ok()
-            {
+            let Ok((input, bytes)) = tokio::task::spawn_blocking(move || read(&reader)).await else { return };
+            reservation.shrink_to(bytes);
+            if inputs.send((input, Some(reservation))).await.is_ok() {
                 // Prefetch the following frames while these are being sent.
                 let _ = tokio::task::spawn_blocking(move || prefetch_reader.read_ahead()).await;
             }
@@ -609,6 +653,7 @@ async fn encode_link_responses(
         match (response, compressor.as_deref_mut()) {
             (Out::Frames(mut message), Some(compressor)) => {
                 message.frames = join_frames(&frames);
+                drop(frames);
                 let mut message = compress_frames(compressor, message).await?;
                 let compressed = std::mem::take(&mut message.frames);
                 encoder.push_bytes(&wrap(Out::Frames(message)), ProtobufFieldPath::LINK_FRAMES, &compressed);

@@ -8,11 +8,12 @@ use meridian_types::NodeId;
 use meridian_wire::{ApiError, v1};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::Status;
 use tonic::transport::Channel;
-use tonic::{Status, Streaming};
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
+use crate::decoder::{DetachBody, ResponseDecoder};
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::sources::SourceNode;
 
@@ -23,6 +24,15 @@ pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 pub trait Dialer: Send + Sync + 'static {
     /// Opens a dedicated connection to `node`.
     fn dial(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, String>>;
+
+    /// Like [`Dialer::dial`], with an HTTP/2 flow-control window of `window_bytes` if the node is in another region.
+    fn dial_with_window(
+        &self,
+        node: NodeId,
+        _window_bytes: usize,
+    ) -> BoxFuture<'static, Result<Channel, String>> {
+        self.dial(node)
+    }
 
     /// Returns the age at which a new connection is replaced so that it presents current certificates, or `None` for no
     /// limit. Implementations add jitter, so that connections do not all end together.
@@ -35,7 +45,9 @@ pub trait Dialer: Send + Sync + 'static {
 pub(crate) struct LinkSession {
     pub source: SourceNode,
     pub requests: mpsc::UnboundedSender<v1::LinkRequest>,
-    pub responses: Streaming<v1::LinkResponse>,
+    pub responses: ResponseDecoder,
+    /// The HTTP/2 window, or `None` for the dialer's default.
+    pub window_bytes: Option<usize>,
 }
 
 impl LinkSession {
@@ -52,16 +64,28 @@ pub(crate) async fn open_link_session(
     peer_validator: PeerValidator,
     source: SourceNode,
 ) -> Result<LinkSession, String> {
-    let channel = dialer.dial(source.node).await?;
-    let mut client = v1::peer_service_client::PeerServiceClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
+    open_link_session_with_window(dialer, identity, peer_validator, source, None).await
+}
+
+pub(crate) async fn open_link_session_with_window(
+    dialer: Arc<dyn Dialer>,
+    identity: NodeIdentity,
+    peer_validator: PeerValidator,
+    source: SourceNode,
+    window_bytes: Option<usize>,
+) -> Result<LinkSession, String> {
+    let channel = match window_bytes {
+        Some(bytes) => dialer.dial_with_window(source.node, bytes).await?,
+        None => dialer.dial(source.node).await?,
+    };
+    let mut client = v1::peer_service_client::PeerServiceClient::new(DetachBody(channel))
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let (requests, stream) = mpsc::unbounded_channel();
     let hello = v1::LinkRequest { request: Some(Out::Hello(identity.to_hello())) };
     requests.send(hello).map_err(|_| "the request stream is closed".to_owned())?;
     let response =
         client.link(UnboundedReceiverStream::new(stream)).await.map_err(|status| describe_status(&status))?;
-    let mut responses = response.into_inner();
+    let mut responses = ResponseDecoder::take_from(response.extensions());
     let first_response = responses.message().await.map_err(|status| describe_status(&status))?;
     let Some(v1::LinkResponse { response: Some(In::Hello(hello)) }) = first_response else {
         return Err("the peer did not send Hello".to_owned());
@@ -75,7 +99,7 @@ pub(crate) async fn open_link_session(
             source.node, source.region, peer.identity.node, peer.identity.region
         ));
     }
-    Ok(LinkSession { source, requests, responses })
+    Ok(LinkSession { source, requests, responses, window_bytes })
 }
 
 /// Formats a peer's error status.

@@ -5,9 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
-use futures::stream::{self, BoxStream, FuturesUnordered};
+use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_shard::{ShardHandle, ShardTotals};
 use meridian_types::{Clock, Hlc, NodeId, Priority, RegionName, Seq, ShardId, ShardNo, Timestamp};
@@ -15,22 +14,24 @@ use meridian_wire::v1;
 use rand::RngExt as _;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::StreamMap;
-use tonic::Status;
 use v1::link_request::Request as Out;
 use v1::link_response::Response as In;
 
+use crate::budget::Reservations;
 use crate::compression::Decompressor;
 use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections, LinkControls};
+use crate::decoder::ReservedResponse;
 use crate::gap_fill::{GapFillWorkers, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkEffect, LinkInput, LinkRole, MirrorState};
+use crate::memory::{LinkMemory, ReceiveBudgets};
 use crate::nearest::find_nearer_source;
 use crate::origin_probe::DirectConnectionRetry;
 use crate::policy::{BandwidthCharge, LinkPolicy, wire_bytes};
 use crate::protocol::{FetchRejectReason, SourcePosition};
 use crate::schemas::apply_schema_update;
-use crate::session::{Dialer, LinkSession, describe_status, open_link_session};
-use crate::sources::{SourceNode, SourceSelector};
+use crate::session::{Dialer, LinkSession, describe_status, open_link_session_with_window};
+use crate::sources::{KnownNodes, SourceNode, SourceSelector};
 use crate::split_frames;
 use crate::status::{LinkState, LinkStatus};
 use crate::throttle::BandwidthDemand;
@@ -38,8 +39,8 @@ use crate::throttle::BandwidthDemand;
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(3);
-/// Frame payloads smaller than this are copied out of the receive buffer.
-const COPY_PAYLOADS_BELOW_BYTES: usize = 64 * 1024;
+/// Interval between checks of the connections' HTTP/2 windows. It exceeds [`CONNECT_TIMEOUT`].
+const WINDOW_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// The task yields after a message of this size, so that a catch-up does not keep a worker thread from other tasks.
 const YIELD_AFTER_MESSAGE_BYTES: usize = 256 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,7 +51,7 @@ const EXTRA_CONNECTION_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_REPORTED_REPLICAS: usize = 64;
 
 /// A connection's responses, followed by `Ok(None)` when it ends.
-type ResponseStream = BoxStream<'static, Result<Option<v1::LinkResponse>, Status>>;
+type ResponseStream = BoxStream<'static, ReservedResponse>;
 type MainDialFuture = BoxFuture<'static, Result<LinkSession, String>>;
 /// A pending dial of an extra connection, tagged with its node and attempt number.
 type ExtraConnectionDial = BoxFuture<'static, (NodeId, u64, Result<LinkSession, String>)>;
@@ -70,6 +71,7 @@ struct ConnectionSender {
     /// The options that the source has been sent.
     options: v1::LinkOptions,
     decompressor: Decompressor,
+    window_bytes: Option<usize>,
 }
 
 /// Drives the connections of one link.
@@ -81,6 +83,9 @@ pub(crate) struct LinkTask {
     gap_fill_workers: GapFillWorkers,
     senders: HashMap<ConnectionId, ConnectionSender>,
     responses: StreamMap<ConnectionId, ResponseStream>,
+    budgets: ReceiveBudgets,
+    /// The memory of the received frames that are not yet durable.
+    buffered_memory: Reservations,
     /// The attempt number and the target of each pending attempt to open a connection other than the link's main one.
     pending_dials: HashMap<NodeId, (u64, SourceNode)>,
     dial_attempt_count: u64,
@@ -100,6 +105,8 @@ pub(crate) struct LinkContext {
     pub dialer: Arc<dyn Dialer>,
     pub clock: Arc<dyn Clock>,
     pub peer_validator: PeerValidator,
+    pub remote_nodes: KnownNodes,
+    pub memory: Arc<LinkMemory>,
     pub sources: SourceSelector,
     pub connections: LinkConnections,
     pub policy: Arc<dyn LinkPolicy>,
@@ -114,6 +121,8 @@ impl LinkTask {
     pub fn new(context: LinkContext) -> Self {
         Self {
             gap_fill_workers: GapFillWorkers::new(context.gap_filler.clone()),
+            budgets: context.memory.budgets_for_link(),
+            buffered_memory: Reservations::default(),
             context,
             mirrors: HashMap::new(),
             takeover_shards: BTreeSet::new(),
@@ -151,6 +160,7 @@ impl LinkTask {
         // The dial in progress, if any, that will replace a healthy main connection that has reached its maximum age.
         let mut renewal_dial: Option<MainDialFuture> = None;
         let mut extra_dials: FuturesUnordered<ExtraConnectionDial> = FuturesUnordered::new();
+        let mut windows_checked_at = Instant::now();
         loop {
             let mut effects = Vec::new();
             let (mut disconnect_reason, mut should_yield) = (None, false);
@@ -169,6 +179,10 @@ impl LinkTask {
                     self.context.connections.step(ConnectionsInput::Tick, now, &mut effects);
                     self.resume_searches_and_repairs();
                     self.publish_status(now);
+                    if windows_checked_at.elapsed() >= WINDOW_CHECK_INTERVAL {
+                        windows_checked_at = Instant::now();
+                        renewal_dial = self.replace_oversized_connections(now, &mut effects).or(renewal_dial.take());
+                    }
                 }
                 dial_result = async { pending_main_dial.as_mut().expect("checked by the guard").await }, if pending_main_dial.is_some() => {
                     pending_main_dial = None;
@@ -234,7 +248,10 @@ impl LinkTask {
                 }
                 Some((id, message)) = self.responses.next(), if !self.responses.is_empty() => {
                     let reason = match message {
-                        Ok(Some(v1::LinkResponse { response: Some(response) })) => {
+                        Ok(Some((v1::LinkResponse { response: Some(response) }, reservation))) => {
+                            if let Some(reservation) = reservation {
+                                self.buffered_memory.push(reservation);
+                            }
                             should_yield = matches!(&response, In::Frames(message) if message.frames.len() >= YIELD_AFTER_MESSAGE_BYTES);
                             self.handle_response(id, response, clock.now(), &mut effects).await.err()
                         }
@@ -277,6 +294,7 @@ impl LinkTask {
                 // is already closed.
                 let _ = self.execute(effects, &mut extra_dials).await;
             }
+            self.buffered_memory.shrink_to(self.context.connections.buffered_bytes());
             if should_yield {
                 tokio::task::yield_now().await;
             }
@@ -376,15 +394,12 @@ impl LinkTask {
     }
 
     fn on_connected(&mut self, id: ConnectionId, session: LinkSession, effects: &mut Vec<ConnectionsEffect>) {
-        let LinkSession { source, requests, responses } = session;
-        // `StreamMap` silently removes finished streams, so append an explicit end marker.
-        let end_marker = stream::once(async { Ok(None) });
-        let responses = responses.map(|response| response.map(Some)).chain(end_marker);
-        self.responses.insert(id, responses.boxed());
+        let LinkSession { source, requests, responses, window_bytes } = session;
+        self.responses.insert(id, responses.within(self.budgets.clone()));
         // Measure the round trip before the source has credit, while no frames can delay the reply.
         let _ = requests.send(v1::LinkRequest { request: Some(self.ping_request()) });
         let (options, decompressor) = (v1::LinkOptions::default(), Decompressor::default());
-        self.senders.insert(id, ConnectionSender { source, requests, options, decompressor });
+        self.senders.insert(id, ConnectionSender { source, requests, options, decompressor, window_bytes });
         self.refresh_link_settings();
         self.context.connections.step(ConnectionsInput::Connected(id), self.context.clock.now(), effects);
     }
@@ -454,6 +469,27 @@ impl LinkTask {
         Some(self.connect(Some(source.clone()), max_connection_age, CONNECT_TIMEOUT))
     }
 
+    /// Closes the extra connections whose HTTP/2 windows were sized for a smaller cluster. If the main connection is such
+    /// a connection, returns the dial of its replacement.
+    fn replace_oversized_connections(
+        &mut self,
+        now: Timestamp,
+        effects: &mut Vec<ConnectionsEffect>,
+    ) -> Option<MainDialFuture> {
+        let window_bytes = Some(self.context.memory.window_bytes(&(self.context.remote_nodes)()));
+        let mut main_dial = None;
+        for (id, outbound) in self.senders.iter().filter(|(_, outbound)| outbound.window_bytes > window_bytes)
+        {
+            if let ConnectionId::Extra(node) = id {
+                self.context.connections.step(ConnectionsInput::CloseExtraConnection(*node), now, effects);
+            } else {
+                main_dial =
+                    Some(self.connect(Some(outbound.source.clone()), Duration::ZERO, CONNECT_TIMEOUT));
+            }
+        }
+        main_dial
+    }
+
     /// Dials an extra connection to a node in the main connection's region.
     fn dial_extra_connection(&mut self, node: NodeId, max_jitter: Duration) -> Option<ExtraConnectionDial> {
         let source =
@@ -489,10 +525,14 @@ impl LinkTask {
     fn connect(&self, source: Option<SourceNode>, delay: Duration, timeout: Duration) -> MainDialFuture {
         let (dialer, identity, peer_validator) =
             (self.context.dialer.clone(), self.context.identity.clone(), self.context.peer_validator.clone());
+        let (memory, remote_nodes) = (self.context.memory.clone(), self.context.remote_nodes.clone());
         Box::pin(async move {
             tokio::time::sleep(delay).await;
             let source = source.ok_or("the remote region has no known nodes")?;
-            tokio::time::timeout(timeout, open_link_session(dialer, identity, peer_validator, source))
+            let window_bytes = Some(memory.window_bytes(&remote_nodes()));
+            let session =
+                open_link_session_with_window(dialer, identity, peer_validator, source, window_bytes);
+            tokio::time::timeout(timeout, session)
                 .await
                 .unwrap_or_else(|_| Err(format!("no response within {} s", timeout.as_secs())))
         })
@@ -525,13 +565,6 @@ impl LinkTask {
                     .map_err(|error| format!("cannot decompress the remote region's frames: {error}"))?;
                 self.refresh_pause_state();
                 self.context.connections.record_transfer(received_bytes, frame_bytes.len() as u64, now);
-                // Copy small payloads, because a slice would keep the whole shared receive buffer alive while the
-                // frames are cached in the log's tail.
-                let frame_bytes = if frame_bytes.len() < COPY_PAYLOADS_BELOW_BYTES {
-                    Bytes::copy_from_slice(&frame_bytes)
-                } else {
-                    frame_bytes
-                };
                 // A message corrupted in transit is discarded, and fetched again on a new connection.
                 let frames = split_frames(frame_bytes, count).map_err(|error| error.to_string())?;
                 if id == ConnectionId::Main {

@@ -137,7 +137,11 @@ impl Cluster {
             ClientOptions { tenant: tenant.parse().expect("a valid name"), ..ClientOptions::default() };
         let mut endpoints: Vec<_> = self.nodes_in(region).map(Node::endpoint).collect();
         endpoints.shuffle(&mut rand::rng());
-        let client = Client::connect(endpoints, options).expect("the endpoints are valid");
+        let mut client = Client::connect(endpoints, options).expect("the endpoints are valid");
+        if let Some(zones) = &self.plan.zones {
+            let index: usize = rand::random_range(0..zones.layout.len());
+            client = client.in_zone(&zones.layout[index..=index]);
+        }
         match api_key {
             Some(key) => client.with_api_key(&key.parse().expect("the key is valid")),
             None => client,

@@ -46,6 +46,12 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
             if cluster.plan.tiering.is_some() {
                 sleep(Duration::from_millis(WARM_UP_MS)).await;
             }
+            if let Some(options) = &cluster.plan.zones {
+                let context = Context::new(Rc::clone(cluster), 0);
+                if let Err(violation) = Box::pin(crate::zones::run(&context, options)).await {
+                    cluster.fail(violation.into());
+                }
+            }
             if cluster.plan.survives {
                 Box::pin(rounds::run(cluster)).await;
             } else {

@@ -19,6 +19,7 @@ mod steps;
 mod survival;
 mod violation;
 mod workloads;
+mod zones;
 
 use std::process::ExitCode;
 

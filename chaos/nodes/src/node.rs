@@ -32,6 +32,7 @@ pub struct Node {
     /// The node's place in its region, counted from 1.
     pub number: usize,
     pub host: Host,
+    pub zone: Cell<Option<char>>,
     pub process: Cell<Option<ProcessId>>,
     pub was_told_to_stop: Cell<bool>,
     /// The number of steps and workloads that keep the node from starting.
@@ -57,6 +58,7 @@ impl Node {
                     region,
                     number,
                     host: Host::new(127, 0, subnet, number as u8),
+                    zone: Cell::new(plan.zones.as_ref().and_then(|zones| zones.initial_zone(number))),
                     process: Cell::default(),
                     was_told_to_stop: Cell::default(),
                     holds: Cell::new(u32::from(region == SPARE_REGION)),
@@ -111,7 +113,7 @@ impl Node {
         format!("{}.log", self.name()).into()
     }
 
-    /// All timeouts keep their defaults, except for the bucket's.
+    /// All timeouts keep their defaults, except for the bucket's and a short grace period.
     pub fn write_config(&self, plan: &Plan, nodes: &[Self], log_level: &str) -> io::Result<()> {
         let (Self { id, region, host, .. }, Plan { authentication, shards_per_region, .. }) = (self, plan);
         let advertised = if self.is_founder() {
@@ -125,8 +127,11 @@ impl Node {
         } else {
             ""
         };
+        let zone = self.zone_setting();
+        let has_short_grace = plan.zones.as_ref().is_some_and(|zones| zones.has_short_grace);
+        let grace = if has_short_grace { "placement.grace = '15s'\n" } else { "" };
         let mut config = format!(
-            "node = {{ id = {id}, region = '{region}'{advertised} }}\n\
+            "{grace}node = {{ {zone}id = {id}, region = '{region}'{advertised} }}\n\
              listen = {{ client = '{host}:7401', peer = '{host}:7501', admin = '{host}:{ADMIN_PORT}', kafka = '{host}:{KAFKA_PORT}' }}\n\
              auth.required = {authentication}\n\
              log.level = {log_level:?}\n\
@@ -162,6 +167,19 @@ impl Node {
             )?;
         }
         fs::write(self.config_path(), config)
+    }
+
+    fn zone_setting(&self) -> String {
+        self.zone.get().map(|zone| format!("zone = '{zone}', ")).unwrap_or_default()
+    }
+
+    /// Takes effect when the node next starts.
+    pub fn set_zone(&self, zone: char) -> io::Result<()> {
+        let section_start = || format!("node = {{ {}", self.zone_setting());
+        let previous = section_start();
+        self.zone.set(Some(zone));
+        let config = fs::read_to_string(self.config_path())?;
+        fs::write(self.config_path(), config.replacen(&previous, &section_start(), 1))
     }
 
     /// Each key starts with the region's name, so that no region can decrypt another's objects.

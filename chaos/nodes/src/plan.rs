@@ -3,6 +3,7 @@
 pub mod storage;
 mod survival;
 pub mod tiering;
+pub mod zones;
 
 use std::fmt;
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use self::storage::StorageOptions;
 use self::tiering::TieringOptions;
+use self::zones::ZoneOptions;
 
 pub const WITNESS_REGION: &str = "witness";
 pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
@@ -54,6 +56,8 @@ pub struct Plan {
     pub storage: StorageOptions,
     /// Gives each region a bucket, and the workloads' streams a local retention.
     pub tiering: Option<TieringOptions>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zones: Option<ZoneOptions>,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -233,8 +237,12 @@ impl Plan {
             preferred_regions: Vec::new(),
             storage: StorageOptions::default(),
             tiering: None,
+            zones: None,
             mutant: None,
         };
+        if let Some(zoned) = ZoneOptions::pick_plan(&plan) {
+            return zoned;
+        }
         if matches!(regions, 2 | 3) && random.random_bool(0.1) {
             plan.workloads.push((Workload::Regions, StreamKind::Regional));
         }
@@ -442,6 +450,7 @@ impl Plan {
         }
         self.validate_survival()?;
         self.storage.validate(self)?;
+        self.zones.iter().try_for_each(|options| options.validate(self))?;
         self.tiering.iter().try_for_each(|options| options.validate(self))?;
         let exists = |step: &&Step| {
             let has_region = |name: &str| {
@@ -510,6 +519,7 @@ impl fmt::Display for Plan {
             .filter(|(is_on, _)| *is_on)
             .try_for_each(|(_, option)| write!(f, ", {option}"))?;
         self.tiering.iter().try_for_each(|options| write!(f, ", {options}"))?;
+        self.zones.iter().try_for_each(|options| write!(f, ", {options}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }

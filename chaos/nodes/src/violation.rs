@@ -103,6 +103,10 @@ pub enum Invariant {
     RestrictionsHold,
     /// Every region of a restricted stream can read its workers' error texts.
     ErrorTextsStayReadable,
+    /// If a region reports that it survives a zone, every partition and the catalog accept writes without that zone.
+    ZoneLossIsSurvived,
+    /// A healthy region with three zones comes to survive the loss of one without an operator.
+    ZonesAreRepaired,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

@@ -137,6 +137,20 @@ fn tiering_mutant_is_caught() {
     assert!(simulator(&["mutants", "EvictBeforeUpload"], 0).contains("caught in run"));
 }
 
+/// The tests whose names start with `zones_` run in the rotation.
+#[test]
+fn zones_are_repaired_and_their_loss_is_survived() {
+    next_seed_reaches(
+        "130000",
+        &["zones aabbcc", "set late", "short grace", "Events"],
+        &[
+            "zones: every partition written without a zone",
+            "zones: node crashed during a repair",
+            "zones: zone lost during a move",
+        ],
+    );
+}
+
 #[test]
 fn a_mutant_is_caught() {
     assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));

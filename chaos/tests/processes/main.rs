@@ -36,3 +36,4 @@ mod stalled_transactions;
 mod stored;
 mod support;
 mod upgrade;
+mod zones;

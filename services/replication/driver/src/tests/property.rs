@@ -9,7 +9,7 @@ use super::*;
 const SEED_COUNT: u64 = 400;
 
 /// Injects one random fault or operator action. Called about every 100 ms.
-fn inject_fault(cluster: &mut SimCluster) {
+pub(super) fn inject_fault(cluster: &mut SimCluster) {
     let node_count = cluster.nodes.len() as u32;
     let node = NodeId(cluster.rng.random_range(1..=node_count));
     let other_node = NodeId(cluster.rng.random_range(1..=node_count));
@@ -57,7 +57,7 @@ fn inject_fault(cluster: &mut SimCluster) {
     }
 }
 
-fn clear_all_faults(cluster: &mut SimCluster) {
+pub(super) fn clear_all_faults(cluster: &mut SimCluster) {
     cluster.cut_links.clear();
     (cluster.loss_percent, cluster.max_delay_ms) = (0, 10);
     cluster.repair_logs();

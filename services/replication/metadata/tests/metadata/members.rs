@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use crate::common::*;
 use meridian_metadata::catalog::{CatalogChange, MAX_FEATURE_LEVEL, NodeRow};
-use meridian_metadata::members::{DesiredMember, VoterPolicy, next_step_towards_voters};
+use meridian_metadata::members::{
+    DesiredMember, VoterPolicy, next_membership_step, next_step_towards_voters,
+};
 use meridian_metadata::{DesiredMembersFn, RaftRole};
 use meridian_types::{NodeId, RegionId};
 use meridian_wire::v1::raft_service_client::RaftServiceClient;

@@ -59,7 +59,7 @@ pub async fn list_active_groups(
     region: RegionId,
 ) -> Result<Vec<ActiveGlobalGroup>, ApiError> {
     let (catalog, local_region) = (manager.catalog().state(), manager.shard_host().local_origin().region);
-    let mut tenants: BTreeSet<TenantId> = catalog.streams().map(|stream| stream.tenant).collect();
+    let mut tenants: BTreeSet<TenantId> = catalog.tenants_with_streams().collect();
     tenants.retain(|tenant| stores_tenant(&catalog, local_region, *tenant));
     let mut shards: BTreeSet<ShardId> = BTreeSet::new();
     for tenant in tenants {

@@ -149,11 +149,15 @@ fn owned_streams(context: &TierContext) -> BTreeSet<StreamId> {
     if tiers.store_id(region).is_none() || !context.gateway.is_ready() {
         return BTreeSet::new();
     }
-    let tiered = catalog.streams().filter(|row| {
-        catalog.tiering_policy(row.id, region).is_some()
-            || (tiers.of_stream(row.id).next().is_some() && stores_stream(&catalog, region, row))
-    });
-    let streams = tiered.map(|row| row.id).chain(tiers.in_region(region).map(|row| row.stream));
+    let tiered =
+        catalog.compacted_or_tiered_streams().filter(|row| catalog.tiering_policy(row.id, region).is_some());
+    let uploaded = catalog
+        .regions()
+        .flat_map(|other| tiers.in_region(other.id))
+        .filter_map(|tier| catalog.stream(tier.stream))
+        .filter(|row| stores_stream(&catalog, region, row));
+    let streams =
+        tiered.chain(uploaded).map(|row| row.id).chain(tiers.in_region(region).map(|row| row.stream));
     let mut streams: BTreeSet<_> =
         streams.chain(tiers.pending_fills(region).map(|(stream, _)| stream)).collect();
     streams.retain(|stream| owner_of(*stream, &nodes) == Some(context.gateway.local_node().node));

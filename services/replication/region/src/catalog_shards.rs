@@ -44,7 +44,8 @@ impl ShardCatalog for CatalogBackedShardCatalog {
     fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit> {
         let state = self.catalog.state();
         let limit = history_limit(state.region_by_name(region)?)?;
-        let compact_only = state.streams().filter(|row| needs_whole_history(&state, row, region));
+        let compact_only =
+            state.compacted_or_tiered_streams().filter(|row| needs_whole_history(&state, row, region));
         Some(HistoryLimit { compact_only_streams: compact_only.map(|row| row.id).collect(), ..limit })
     }
 

@@ -34,9 +34,7 @@ pub const MAX_STREAMS_PER_GAUGE: usize = 100;
 /// Returns the compacted streams that this node's region stores.
 pub fn compacted_streams(gateway: &Gateway, catalog: &Catalog) -> BTreeMap<StreamId, CompactionPolicy> {
     let region = gateway.shard_host().local_origin().region;
-    let rows = catalog
-        .streams()
-        .filter(|row| !row.settings.labels.is_empty() && stores_stream(catalog, region, row));
+    let rows = catalog.compacted_or_tiered_streams().filter(|row| stores_stream(catalog, region, row));
     rows.filter_map(|row| Some((row.id, catalog.compaction_policy(row.id)?))).collect()
 }
 

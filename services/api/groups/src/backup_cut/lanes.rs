@@ -100,7 +100,7 @@ pub(super) async fn lower_to_mirrors(
 ) -> Result<(), ApiError> {
     let catalog = manager.catalog().state();
     let ids: BTreeSet<StreamId> = streams.iter().map(|stream| stream.ends.stream).collect();
-    let rows: Vec<Arc<StreamRow>> = catalog.streams().filter(|row| ids.contains(&row.id)).cloned().collect();
+    let rows: Vec<Arc<StreamRow>> = ids.iter().filter_map(|id| catalog.stream(*id)).cloned().collect();
     let mirrored = Box::pin(read_ends(manager, &catalog, &rows, mirrors)).await?;
     let mirrored: BTreeMap<StreamId, Cursor> =
         mirrored.into_iter().map(|stream| (stream.ends.stream, stream.ends)).collect();

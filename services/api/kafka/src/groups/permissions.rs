@@ -59,7 +59,7 @@ fn streams_for_permission_check<C: Caller>(caller: &C, streams: Vec<String>) -> 
     if !streams.is_empty() {
         return streams;
     }
-    caller.streams().iter().map(|stream| stream.name.to_string()).collect()
+    caller.visible_stream_names().streams.iter().map(ToString::to_string).collect()
 }
 
 /// Whether the client has a permission for the group on any of the streams, which need not exist.

@@ -95,7 +95,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> Result<(), io::Error> {
-        let machine = M::restore(&snapshot).map_err(io::Error::other)?;
+        let machine = run_blocking(|| M::restore(&snapshot)).map_err(io::Error::other)?;
         self.files.retry_while_disk_full(|| self.files.save_snapshot(meta, snapshot.clone())).await?;
         let _guard = self.published.update_lock.lock();
         if self.published.latest_state().last_applied_id < meta.last_log_id {

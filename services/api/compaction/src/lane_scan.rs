@@ -187,7 +187,9 @@ impl LaneScanner<'_> {
             TransactionStatus::Open => return Err(PassError::OpenTransaction(lane, offset)),
             TransactionStatus::Unknown => Treatment::LeaveUntouched,
             _ if batch.next_offset() > compact_before => Treatment::LeaveUntouched,
-            _ if self.has_order && rank.stage == 0 => Treatment::Keep,
+            _ if self.has_order && rank.stage == 0 && offset >= catalog.homes().regional_end(lane) => {
+                Treatment::Keep
+            }
             _ => Treatment::Compact,
         };
         let late_home = catalog.homes().get(lane.stream).filter(|home| {

@@ -49,7 +49,7 @@ use super::routing::DELETED_TERM_KEY;
 use crate::content_keys::{encryption_key, handle_content_key_request};
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
-use crate::lag::{committed_origins, has_topic_per_origin, lag_origins};
+use crate::lag::{committed_origins, has_topic_per_origin, lag_origins, reported_cursor};
 use crate::majority_lease::{check_majority_lease, needs_majority_lease};
 use crate::manager::GroupManager;
 use crate::queue::load::load_queue_from_log;
@@ -606,7 +606,7 @@ impl GroupRequestContext<'_> {
             return group;
         }
         let group = v1::Group {
-            cursor: stored.resume_cursor(|_| true).to_bytes().into(),
+            cursor: reported_cursor(&self.manager.catalog().state(), &stored).to_bytes().into(),
             created_ms: stored.created_at.0,
             committed_ms: stored.last_commit_time().0,
             committed: commit::committed_positions(&stored),
@@ -740,7 +740,7 @@ impl GroupRequestContext<'_> {
             active_region: self.manager.local_node().region.to_string(),
             members: members.collect(),
             partitions: partitions.collect(),
-            cursor: group.resume_cursor(|_| true).to_bytes().into(),
+            cursor: reported_cursor(&self.manager.catalog().state(), group).to_bytes().into(),
             generation: group.generation,
             created_ms: group.created_at.0,
             committed_ms: group.last_commit_time().0,

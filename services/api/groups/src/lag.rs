@@ -1,6 +1,6 @@
 //! Computes a group's lag: the events that its members have yet to receive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -263,6 +263,30 @@ pub fn lag_origins(catalog: &Catalog, group: &Group) -> OriginFilter {
         None if group.members.is_empty() && are_kafka_notes(notes()) => committed_origins(group),
         _ => OriginFilter::default(),
     }
+}
+
+/// Returns a group's position. A Kafka group that read only some regions' topics before its stream was converted starts
+/// after the other regions' events that now precede those. Otherwise it would receive its own events again.
+pub(crate) fn reported_cursor(catalog: &Catalog, group: &Group) -> Cursor {
+    let mut cursor = group.resume_cursor(|_| true);
+    let Some(history) = catalog.homes().regional_history(cursor.stream) else { return cursor };
+    // The subscription has not changed since the conversion.
+    let subscribed = group.subscription.clone().unwrap_or_else(|| committed_origins(group)).0;
+    if subscribed.is_empty()
+        || !are_kafka_notes(group.committed_lane_positions().map(|position| position.offset_metadata))
+    {
+        return cursor;
+    }
+    let committed: BTreeSet<Lane> = group.committed_lane_positions().map(|position| position.lane).collect();
+    for &lane in &committed {
+        let origins = history.regional_segments().map(|segment| segment.origin);
+        for origin in origins.take_while(|&origin| {
+            !subscribed.contains(&origin) && !committed.contains(&Lane { origin, ..lane })
+        }) {
+            cursor.advance(origin, lane.partition, history.regional_end(lane.partition, origin));
+        }
+    }
+    cursor
 }
 
 /// A home stream or an ordered stream is a single topic.

@@ -8,6 +8,7 @@ use futures::future::try_join_all;
 use meridian_coordination::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
 use meridian_coordination::stored::{GroupId, all_groups_key_prefix, tenant_groups_key_prefix};
 use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PREFIX};
+use meridian_metadata::catalog::StreamRow;
 use meridian_reads::residency::stores_tenant;
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_types::{Origin, RegionId, ShardId, StreamId, TenantId};
@@ -102,6 +103,38 @@ pub async fn conflicting_groups(
         }
     }
     Ok(conflicts)
+}
+
+/// Describes the Kafka groups whose members read an ordinary stream's local topic, except in the region of `exempt`.
+///
+/// # Errors
+/// A shard that may store a group cannot be read.
+pub async fn running_kafka_groups(
+    manager: &GroupManager,
+    stream: &StreamRow,
+    exempt: Option<Origin>,
+) -> Result<Vec<String>, ApiError> {
+    let catalog = manager.catalog().state();
+    let scans: Vec<_> = catalog
+        .regions()
+        .flat_map(|region| catalog.group_state_shards(region.id, stream.tenant))
+        .filter(|shard| Some(shard.origin) != exempt && !catalog.shard_has_ended(*shard))
+        .map(|shard| scan_groups(manager, tenant_groups_key_prefix(stream.tenant), shard))
+        .collect();
+    let mut groups = Vec::new();
+    for (id, record) in try_join_all(scans).await?.into_iter().flatten() {
+        let (group, origin) = (&record.stored_group, record.shard.origin);
+        let subscribed =
+            group.subscription.as_ref().map_or(&[][..], |subscription| subscription.origins.as_slice());
+        if id.stream == stream.id
+            && !group.deleted
+            && group.members.iter().any(|member| member.instance == PROXY_MEMBER_INSTANCE_ID)
+            && (subscribed.is_empty() || subscribed.contains(&v1::Origin::from(origin)))
+        {
+            groups.push(format!("{} (region {})", id.name, catalog.origin_name(origin)));
+        }
+    }
+    Ok(groups)
 }
 
 /// Asks `region` to abort a listed transaction, unless it has been decided since. A later list shows the result.

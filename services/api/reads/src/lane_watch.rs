@@ -144,6 +144,10 @@ impl LaneWatch {
         let watched = self.shards.get_mut(&shard)?;
         let (previous_seq, applied_seq) = (watched.reported.0, watched.applied.0);
         let (mut seq, mut may_be_in_cut) = (applied_seq, false);
+        // An ordinary stream can be converted, and then join a failover domain.
+        if self.catalog_changes.is_none() && self.node.catalog().state().domain_of(self.stream).is_some() {
+            self.catalog_changes = Some(self.node.catalog().watch_applied_entry_count());
+        }
         if self.catalog_changes.is_some() {
             let catalog = self.node.catalog().state();
             let domain = started_domain(&catalog, self.stream);

@@ -41,7 +41,7 @@ impl ReadRouter {
                 (reader.lanes_of(stream)?, reads.catalog().state(), Vec::new());
             // Read the fences after the lanes, so that no end is past an unreported fence.
             let mut fenced_revisions = BTreeMap::new();
-            if catalog.homes().get(stream).is_some() {
+            if catalog.homes().get(stream).is_some() || catalog.homes().pending_conversion(stream).is_some() {
                 let prefix = BarrierRowKind::MoveFence.stream_prefix(stream);
                 for &shard in &shards {
                     let rows = reader.state_rows(shard, &prefix, None, usize::MAX)?;

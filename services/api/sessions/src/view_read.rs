@@ -147,6 +147,14 @@ impl ViewRead {
             // The offset is valid even if no event follows it yet. A lower end would make the client reset its offset.
             self.extend_bounds(&mut view, from);
         }
+        if has_gap && let Some(hole_end) = self.end_of_expired_history(gateway, &lanes) {
+            view.hole_end = hole_end;
+            if hole_end >= view.end_offset {
+                view.batches.push(LaneBatch::filler(from..hole_end, 0, LogEpoch(0)).batch);
+                self.extend_bounds(&mut view, hole_end);
+            }
+            return Ok(view);
+        }
         if has_gap {
             let mut positions =
                 self.order.lane_offsets_at(partition, self.first_offset_with_known_order).await?;
@@ -174,6 +182,28 @@ impl ViewRead {
             .collect();
         view.memory_permit = Box::new(reads.into_values().map(|read| read.memory_permit).collect::<Vec<_>>());
         Ok(view)
+    }
+
+    /// Returns the end of a gap in a converted stream's regional segments, if the reader should cross it like a hole. A
+    /// reported gap would make a Kafka client reset its offset, and skip retained events.
+    fn end_of_expired_history(
+        &self,
+        gateway: &Gateway,
+        lanes: &BTreeMap<Origin, OffsetBounds>,
+    ) -> Option<Offset> {
+        let (catalog, view, from) = (gateway.catalog().state(), self.fetch.lane, self.fetch.from_offset);
+        let history = catalog.homes().regional_history(view.stream)?;
+        let (span, local) = (history.span_at(view.partition, from), gateway.shard_host().local_origin());
+        // Each region's oldest events have expired, although they follow the newest ones of another region.
+        let follows_other_region = from > Offset::ZERO && from == span.stream_start;
+        // A consumer may have kept its offset in this region's lane from before the conversion.
+        let may_be_lane_offset = history.is_renumbered(view.partition, local)
+            && lanes.get(&local).is_some_and(|lane| {
+                (lane.start..=history.regional_end(view.partition, local)).contains(&from)
+            });
+        let is_regional = span.lane_end <= history.regional_end(view.partition, span.origin);
+        let end = span.stream_offset(lanes.get(&span.origin)?.start);
+        (is_regional && end > from && (follows_other_region || may_be_lane_offset)).then_some(end)
     }
 
     /// Returns the spans of the batches in `reads`, up to the first offset that was not read. If there are none, also

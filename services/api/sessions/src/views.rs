@@ -281,7 +281,10 @@ impl ProtocolSession {
         let origins = order.home().map_or_else(|| catalog.origins_of(row).collect(), |home| home.origins());
         let finds_starts =
             needs_starts || order.cuts().is_none() || catalog.tiers().of_stream(stream).next().is_none();
-        Box::pin(view_extents(order, extents, &origins, since.is_some(), finds_starts)).await
+        // The topics that a converted stream had as an ordinary stream stay readable.
+        let stored = catalog.homes().regional_history(stream).map(|_| extents.clone()).unwrap_or_default();
+        let views = Box::pin(view_extents(order, extents, &origins, since.is_some(), finds_starts)).await?;
+        Ok([views, stored].concat())
     }
 }
 

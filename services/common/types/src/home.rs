@@ -29,6 +29,10 @@ pub const HOLE_ORIGIN: Origin = Origin::first(PLACEHOLDER_ORIGIN_REGION);
 /// cut, one segment per origin. The cuts interleave these events, so their spans do not give their stream offsets.
 const FROZEN_TERM: u16 = 0;
 
+/// The lowest term of *regional* segments, with which a converted ordinary stream starts. Any other stream's first segment
+/// has a lower term, so the term identifies them, also in a backup.
+const MIN_REGIONAL_TERM: u16 = 2;
+
 /// The end of the current home's span, which is still growing.
 const OPEN_SPAN_END_OFFSET: Offset = Offset(u64::MAX);
 /// The region id of the placeholder origin, [`StreamHome::view_origin`]. No real region has an id this high.
@@ -174,6 +178,46 @@ impl StreamHome {
             home.term += 1;
         }
         home
+    }
+
+    /// Returns the home with which an ordinary stream continues. Each of `origins` gets a regional segment up to `ends`.
+    /// The home's region comes first, and a region's incarnations stay in order.
+    pub fn from_ordinary_stream(
+        origin: Origin,
+        mut origins: Vec<Origin>,
+        ends: &Cursor,
+        now: Timestamp,
+    ) -> Self {
+        origins.sort_by_key(|other| (other.region != origin.region, other.region, other.incarnation));
+        // The term replaces the incarnation as Kafka's leader epoch, which must increase in every region.
+        let term = origins.iter().map(|other| other.incarnation.0).fold(MIN_REGIONAL_TERM, u16::max);
+        let mut home = Self { term, ..Self::new(origin, false) };
+        for other in origins {
+            home.append_segment(other, SegmentKind::Planned, ends, now);
+        }
+        home.term = term.saturating_add(1);
+        home
+    }
+
+    /// Iterates over the segments with the events that the regions wrote independently, while the stream was ordinary.
+    pub fn regional_segments(&self) -> impl Iterator<Item = &Segment> {
+        let term = self.segments.first().map(|first| first.term).filter(|term| *term >= MIN_REGIONAL_TERM);
+        self.segments
+            .iter()
+            .take_while(move |segment| Some(segment.term) == term)
+            .filter(|segment| !segment.is_hole())
+    }
+
+    /// Returns the lane offset at which the origin's regional segment ends, or 0 if it has none.
+    pub fn regional_end(&self, partition: Partition, origin: Origin) -> Offset {
+        let segments = self.regional_segments().filter(|segment| segment.origin == origin);
+        segments.map(|segment| segment.end_offset(partition)).max().unwrap_or_default()
+    }
+
+    /// Whether a lane has regional events whose stream offsets differ from their lane offsets.
+    pub fn is_renumbered(&self, partition: Partition, origin: Origin) -> bool {
+        self.regional_end(partition, origin) > Offset::ZERO
+            && self.stream_offset(partition, origin, Offset::ZERO) != Some(Offset::ZERO)
     }
 
     /// Iterates over the segments whose events are ordered by the cuts of a converted ordered stream.
@@ -330,7 +374,7 @@ impl StreamHome {
     }
 
     /// Returns `cursor` reduced to the longest prefix that it covers of each partition's stream order. A lane that was
-    /// read beyond that prefix is moved back, but not into a frozen segment.
+    /// read beyond that prefix is moved back, but not into a frozen or regional segment.
     #[must_use]
     pub fn longest_prefix(&self, cursor: &Cursor) -> Cursor {
         let mut prefix = Cursor::start(cursor.stream);
@@ -338,8 +382,13 @@ impl StreamHome {
             let stream_offset =
                 self.first_unread_offset(partition, |span| cursor.next(span.origin, partition));
             for (origin, position) in self.lane_positions(partition, stream_offset) {
-                let frozen = cursor.next(origin, partition).min(self.frozen_end(partition, origin));
-                prefix.set(origin, partition, position.max(frozen));
+                let converted_end =
+                    self.frozen_end(partition, origin).max(self.regional_end(partition, origin));
+                prefix.set(
+                    origin,
+                    partition,
+                    position.max(cursor.next(origin, partition).min(converted_end)),
+                );
             }
         }
         prefix
@@ -347,7 +396,7 @@ impl StreamHome {
 
     /// Returns the stream offset at which the home of `term` was replaced, or `None` if the term has not ended.
     pub fn end_of_term(&self, partition: Partition, term: u16) -> Option<Offset> {
-        let index = self.segments.iter().position(|segment| segment.term == term && term != FROZEN_TERM)?;
+        let index = self.segments.iter().position(|segment| segment.term >= term && term != FROZEN_TERM)?;
         self.spans(partition)
             .find(|span| span.segment_index == index)
             .map(|span| span.stream_offset(span.lane_end))
@@ -542,6 +591,32 @@ mod tests {
         assert_eq!([cursor(1, 2), cursor(4, 3), cursor(5, 4)].map(start), [1, 7, 9]);
         // Either lane may have the partition's first event.
         assert_eq!([cursor(4, 0), cursor(0, 3)].map(start), [0, 0]);
+    }
+
+    #[test]
+    fn converted_ordinary_stream_starts_with_the_lane_of_its_home() {
+        let mut home = StreamHome::from_ordinary_stream(EU, vec![US, EU], &cursor(4, 3), Timestamp(1));
+        let offsets = [(EU, 2), (US, 0), (EU, 3), (US, 4)]
+            .map(|(origin, offset)| home.stream_offset(P0, origin, Offset(offset)).map(|offset| offset.0));
+        assert_eq!(offsets, [Some(2), Some(3), Some(7), None]);
+        assert_eq!([US, EU].map(|origin| home.is_renumbered(P0, origin)), [true, false]);
+        assert_eq!(home.longest_prefix(&cursor(2, 1)), cursor(2, 1));
+        assert_eq!(home.longest_prefix(&cursor(2, 5)), cursor(2, 3));
+        move_home(&mut home, US, false, &cursor(4, 9));
+        assert_eq!([US, EU].map(|origin| home.regional_end(P0, origin).0), [4, 3]);
+        assert_eq!(home_after_failback().regional_segments().count(), 0);
+    }
+
+    #[test]
+    fn conversion_keeps_incarnations_in_order_and_raises_the_leader_epoch() {
+        let restored = Origin { incarnation: Incarnation(5), ..EU };
+        let home =
+            StreamHome::from_ordinary_stream(restored, vec![restored, US, EU], &cursor(4, 3), Timestamp(1));
+        assert_eq!(
+            Vec::from_iter(home.regional_segments().map(|segment| segment.origin)),
+            [EU, restored, US]
+        );
+        assert_eq!(home.term, 6);
     }
 
     #[test]

@@ -84,7 +84,7 @@ pub use open_plan::{ShardOpenPlan, keep_sealed_frames};
 pub use past_producers::find_producer_in_past_incarnations;
 pub use peers::{NoopPeerTransport, PeerTransport};
 pub use pending_requests::{PublishError, PublishReply};
-pub use placement::{ShardPlacementView, SingleNodePlacement};
+pub use placement::{ShardPlacementView, SingleNodePlacement, StreamWriteState};
 pub use producer_lookups::{LaneProducerState, ProducerLookup, ProducerLookupQueue};
 pub use producer_scan::{ProducerBatchFilter, read_producer_state};
 pub use producers::{ProducerCache, SequenceCheck};

@@ -8,6 +8,16 @@ use meridian_types::{Boot, Lane, LeaderEpoch, LogEnd, NodeId, Offset, SetVersion
 
 use crate::{LaneEra, ReplicaSet, ShardElectionResult};
 
+/// The part of the catalog that decides whether a shard may append a stream's events.
+pub struct StreamWriteState {
+    /// Set for a home stream.
+    pub home: Option<Arc<StreamHome>>,
+    /// The revision that is compared with move fences, and stamped on batches.
+    pub revision: u64,
+    /// Whether the stream's kind is being changed, so that no region may append events.
+    pub is_converting: bool,
+}
+
 /// Decides whether a starting shard elects itself or waits for the region's placement group, and what it may append.
 pub trait ShardPlacementView: Send + Sync + 'static {
     /// Returns an election result if this node can elect itself, or `None` if the placement group holds the election.
@@ -43,6 +53,16 @@ pub trait ShardPlacementView: Send + Sync + 'static {
     /// Returns a stream's home, if it has one. Only the home may append the stream's events.
     fn home(&self, _stream: StreamId) -> Option<Arc<StreamHome>> {
         None
+    }
+
+    /// Returns a stream's home and its conversion state, from one version of the catalog.
+    fn write_state(&self, stream: StreamId) -> StreamWriteState {
+        let home = self.home(stream);
+        StreamWriteState {
+            revision: home.as_ref().map_or(0, |home| home.revision),
+            home,
+            is_converting: false,
+        }
     }
 
     /// Returns a stream's partition count, and whether it was ever increased. `None` if the stream is unknown, or the

@@ -31,9 +31,9 @@ struct CachedStreamView {
 }
 
 impl CachedStreamView {
-    fn is_fresh(&self, row: &Arc<StreamRow>, home: Option<&Arc<StreamHome>>) -> bool {
+    fn is_fresh(&self, row: &Arc<StreamRow>, write_revision: u64) -> bool {
         Arc::ptr_eq(&self.stream_row, row)
-            && home.is_none_or(|home| self.view.home.as_ref().is_some_and(|cached| Arc::ptr_eq(cached, home)))
+            && self.view.write_revision == write_revision
             && self.cached_at.elapsed() < CACHE_TTL
     }
 }
@@ -52,15 +52,15 @@ impl StreamViewCache {
     }
 
     fn get_or_build_view(&self, row: &Arc<StreamRow>, leaders: &mut LeaderLookup) -> Arc<StreamView> {
-        let home = leaders.components.catalog.state().homes().get(row.id).cloned();
+        let write_revision = leaders.components.catalog.state().homes().write_revision(row.id);
         let cached_view = self
             .0
             .lock()
             .get(&row.id)
-            .filter(|cached_view| cached_view.is_fresh(row, home.as_ref()))
+            .filter(|cached_view| cached_view.is_fresh(row, write_revision))
             .map(|cached_view| cached_view.view.clone());
         cached_view.unwrap_or_else(|| {
-            let view = Arc::new(leaders.build_view(row, home));
+            let view = Arc::new(leaders.build_view(row));
             self.insert(CachedStreamView {
                 stream_row: row.clone(),
                 cached_at: Instant::now(),
@@ -126,22 +126,23 @@ impl<'a> LeaderLookup<'a> {
         })
     }
 
-    fn build_view(&mut self, row: &StreamRow, mut home: Option<Arc<StreamHome>>) -> StreamView {
+    fn build_view(&mut self, row: &StreamRow) -> StreamView {
         let (state, local_origin) =
             (self.components.catalog.state(), self.components.shard_host.local_origin());
-        // An ordered stream may have been converted since the caller looked up its home.
-        home = home.or_else(|| state.homes().get(row.id).cloned());
+        let mut home = state.homes().get(row.id).cloned();
         let (is_home_region, mut ordered_lane_origins) =
             (home.as_ref().is_some_and(|home| home.origin == local_origin), Vec::new());
         if state.homes().home_of_ordered_stream(row.id).is_some() {
             ordered_lane_origins.extend(state.origins_of(row));
-            home = Some(Arc::new(StreamHome::new(local_origin, false)));
+            home = Some(Arc::new(match state.homes().former_home(row.id) {
+                Some(former) => StreamHome { origin: local_origin, ..StreamHome::clone(former) },
+                None => StreamHome::new(local_origin, false),
+            }));
         }
         let mut stream_writer_regions = writer_regions(self.components);
-        if let Some(home) = &home {
-            let region = self.components.local_node.region.clone();
-            stream_writer_regions =
-                vec![WriterRegion { region, origin: home.view_origin(), is_closed_incarnation: false }];
+        let regional_history = state.homes().regional_history(row.id).cloned();
+        if home.is_some() && regional_history.is_none() {
+            stream_writer_regions.clear();
         } else if row.shard_set_shards.is_some() {
             // Keep this region first in the list even if it does not store the stream. Requests for the topic then fail
             // with an explanation, whereas clients would wait forever for an unknown topic.
@@ -149,6 +150,11 @@ impl<'a> LeaderLookup<'a> {
                 writer.origin == local_origin
                     || state.shard_range(writer.origin, row.shard_set_shards).is_some()
             });
+        }
+        if let Some(home) = &home {
+            let region = self.components.local_node.region.clone();
+            stream_writer_regions
+                .insert(0, WriterRegion { region, origin: home.view_origin(), is_closed_incarnation: false });
         }
         let partition_count = row.settings.partitions;
         let leader_of_partition = |partition| {
@@ -169,6 +175,9 @@ impl<'a> LeaderLookup<'a> {
             topic_rules,
             is_home_region,
             ordered_lane_origins,
+            regional_history,
+            write_revision: state.homes().write_revision(row.id),
+            is_converting: state.homes().pending_conversion(row.id).is_some(),
             home,
         }
     }

@@ -158,6 +158,7 @@ impl ClientServers {
         tasks.spawn(meridian_region::run_late_frame_recovery(node.region.clone(), tiered_hlcs()));
         tasks.spawn(meridian_admin::homes::mover::run_home_moves(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_late_event_appender(admin_api.clone()));
+        tasks.spawn(meridian_admin::homes::conversion::run_conversions(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::mover::run_voter_changes(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::domain_mover::run_domain_moves(admin_api.clone()));
         tasks.spawn(meridian_admin::homes::automatic_failover::run_domain_failover(admin_api.clone()));

@@ -71,6 +71,15 @@ impl ShardPlacementView for CatalogBackedPlacement {
         self.0.state().homes().get(stream).cloned()
     }
 
+    fn write_state(&self, stream: StreamId) -> meridian_shard::StreamWriteState {
+        let catalog = self.0.state();
+        meridian_shard::StreamWriteState {
+            home: catalog.homes().get(stream).cloned(),
+            revision: catalog.homes().write_revision(stream),
+            is_converting: catalog.homes().pending_conversion(stream).is_some(),
+        }
+    }
+
     fn partitions_for_barrier(&self, stream: StreamId) -> Option<(u32, bool)> {
         let catalog = self.0.state();
         let row = catalog.stream(stream).filter(|_| catalog.has_feature_level(FeatureLevel::V0_4))?;

@@ -114,7 +114,8 @@ pub(crate) async fn restore_cuts(
     entry: &StreamEntry,
     origins: &OriginMap,
 ) -> Result<(), BackupError> {
-    if !stream.settings.as_ref().is_some_and(is_ordered_stream) {
+    // A home stream has cuts too, if it was converted from an ordered stream.
+    if stream.home.is_none() {
         return Ok(());
     }
     let (id, ends) = (StreamId(stream.id), cut_ends(entry));

@@ -58,8 +58,7 @@ pub(crate) async fn local_fenced_end_offsets(
     revision: u64,
     divides_coupled_set: bool,
 ) -> Result<(Vec<StoredLaneExtent>, BTreeSet<ShardId>), ApiError> {
-    let is_fenced =
-        |_: &u64| admin.catalog().state().homes().get(stream).is_some_and(|home| home.revision >= revision);
+    let is_fenced = |_: &u64| admin.catalog().state().homes().write_revision(stream) >= revision;
     let mut applied = admin.catalog().watch_applied_entry_count();
     let is_fenced =
         timeout(FENCE_TIMEOUT, applied.wait_for(is_fenced)).await.is_ok_and(|result| result.is_ok());
@@ -131,31 +130,32 @@ async fn fence_shard(admin: &Admin, leader: &ShardHandle, stream: StreamId, revi
     leader.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)
 }
 
-/// Asks the old home's nodes for the final end offsets of its lanes, until every shard's leader has responded.
-async fn fetch_fenced_end_offsets(
+/// Asks the nodes of `writer` for the final end offsets of its lanes, until every shard's leader has responded.
+pub(super) async fn fetch_fenced_end_offsets(
     admin: &Admin,
     stream: &StreamRow,
-    home: &StreamHome,
+    writer: Origin,
+    revision: u64,
     divides_coupled_set: bool,
 ) -> BTreeMap<Lane, Offset> {
     let (mut pending_shards, mut ends) =
-        (shards_of_stream(admin, stream, |origin| origin == home.origin), BTreeMap::new());
+        (shards_of_stream(admin, stream, |origin| origin == writer), BTreeMap::new());
     pending_shards
         .extend(journal_to_fence(admin, stream).filter(|_| divides_coupled_set).map(|(journal, _)| journal));
     let query = |node: NodeId| async move {
         if node == admin.local_node().node {
-            return local_fenced_end_offsets(admin, stream.id, home.revision, divides_coupled_set).await.ok();
+            return local_fenced_end_offsets(admin, stream.id, revision, divides_coupled_set).await.ok();
         }
         let response = admin
             .reads()
             .peers()
-            .final_extents_of_old_home(node, stream.id, home.revision, divides_coupled_set)
+            .final_extents_of_old_home(node, stream.id, revision, divides_coupled_set)
             .await
             .ok()?;
         Some((extents_from_wire(&response).ok()?, parse_unserved_shards(&response.not_here)))
     };
     loop {
-        let nodes = admin.reads().nodes_in(|region| region == home.origin.region);
+        let nodes = admin.reads().nodes_in(|region| region == writer.region);
         let mut responses: FuturesUnordered<_> = nodes.into_iter().map(query).collect();
         while let Some(response) = responses.next().await {
             let Some((extents, other_shards)) = response else { continue };
@@ -207,8 +207,10 @@ pub(super) async fn find_planned_cut(
     let find_ends = |index: usize| async move {
         let (stream, home) = &streams[index];
         let is_divided = divided_sets.contains(&homes.coupled_set(stream.id));
-        let (mut wanted_ends, mut interval) =
-            (fetch_fenced_end_offsets(admin, stream, home, is_divided).await, INITIAL_MIRROR_POLL_INTERVAL);
+        let (mut wanted_ends, mut interval) = (
+            fetch_fenced_end_offsets(admin, stream, home.origin, home.revision, is_divided).await,
+            INITIAL_MIRROR_POLL_INTERVAL,
+        );
         // The new home also needs the earlier homes' lanes, to recognise retries.
         let catalog = admin.catalog().state();
         for origin in home
@@ -308,7 +310,10 @@ async fn back_off(interval: &mut Duration) {
     *interval = (*interval * 2).min(MAX_MIRROR_POLL_INTERVAL);
 }
 
-fn has_reached_end_offsets(extents: &[StoredLaneExtent], wanted_ends: &BTreeMap<Lane, Offset>) -> bool {
+pub(super) fn has_reached_end_offsets(
+    extents: &[StoredLaneExtent],
+    wanted_ends: &BTreeMap<Lane, Offset>,
+) -> bool {
     let ends: BTreeMap<Lane, Offset> =
         extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
     wanted_ends.iter().all(|(lane, wanted)| ends.get(lane).copied().unwrap_or_default() >= *wanted)

@@ -134,7 +134,7 @@ async fn freeze_orders(
 }
 
 /// Ends an ordered stream's term as any move does, after every cut that can be decided. `None` if it was deleted.
-async fn freeze_order(
+pub(super) async fn freeze_order(
     admin: &Admin,
     row: &StreamRow,
     mut home: StreamHome,
@@ -148,6 +148,7 @@ async fn freeze_order(
         stream_id: row.id.0,
         order_ends: order_ends.to_bytes().into(),
         last_cut: last_cut.to_bytes().into(),
+        first_record: 0,
     }))
 }
 

@@ -123,6 +123,7 @@ pub(super) async fn settle_domain(admin: &Admin, tenant: TenantId) -> Result<(),
                 stream_id: row.id.0,
                 order_ends: start.clone().into(),
                 last_cut: start.into(),
+                first_record: 0,
             });
         }
         apply(DomainChange::EndMove(cut)).await?;

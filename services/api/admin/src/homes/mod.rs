@@ -5,6 +5,7 @@
 
 pub mod automatic_failover;
 pub mod catalog_leader;
+pub mod conversion;
 pub(crate) mod cut;
 mod domain_cut;
 pub mod domain_mover;
@@ -14,6 +15,7 @@ pub(crate) mod failover_records;
 mod forced_cut;
 pub mod known_ends;
 pub mod mover;
+mod ordered_conversion;
 pub(crate) mod probes;
 mod survey;
 mod voters;

@@ -249,7 +249,7 @@ pub async fn run_home_moves(admin: Admin) {
         let now = Instant::now();
         let mut steps: BTreeMap<_, (Duration, Vec<_>)> = BTreeMap::new();
         for (stream, home) in catalog.homes().iter() {
-            if catalog.domain_of(stream).is_some() {
+            if catalog.domain_of(stream).is_some() || catalog.homes().pending_conversion(stream).is_some() {
                 continue;
             }
             let key = (stream, home.revision);

@@ -431,7 +431,7 @@ impl Gateway {
             memory,
             min_regions,
             is_from_client: false,
-            routes_to_current_home: self.catalog().state().homes().home_of_any_stream(stream.id).is_some(),
+            routes_to_current_home: true,
         })
     }
 

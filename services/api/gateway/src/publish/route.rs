@@ -15,7 +15,7 @@ pub(crate) enum HomeRoute {
     /// This region is the home, or the stream has none.
     Local,
     Remote(RegionId),
-    /// The home is moving, or must move because its region was restored or removed.
+    /// The stream is being converted, or its home is moving, or must move because its region was restored or removed.
     PausedForMove,
     /// This region is the home as far as this node knows, but may have been replaced by an automatic failover.
     LeaseExpired,
@@ -34,6 +34,7 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
         Some(home) if has_lease_expired(gateway, stream, home) => HomeRoute::LeaseExpired,
         // The domain's first move is converting an ordered stream.
         None if catalog.domain_of(stream).is_some() => HomeRoute::PausedForMove,
+        None if catalog.homes().pending_conversion(stream).is_some() => HomeRoute::PausedForMove,
         _ => HomeRoute::Local,
     }
 }

@@ -58,9 +58,10 @@ pub async fn restore_cuts(gateway: &Gateway, stream: &StreamRow, cuts: &[Bytes])
     let invalid = |problem: &str| restore_error(Reason::InvalidArgument, stream, problem);
     let (catalog, origin) = (gateway.catalog().state(), gateway.shard_host().local_origin());
     let (homes, restores) = (catalog.homes(), catalog.restores());
-    if restores.phase(stream.id) != v1::RestorePhase::Placing || !homes.was_created_as_ordered(stream.id) {
+    if restores.phase(stream.id) != v1::RestorePhase::Placing || homes.home_of_any_stream(stream.id).is_none()
+    {
         return Err(invalid(
-            "it is not an ordered stream that is being restored; call BeginStreamRestore first",
+            "it is not a home stream or an ordered stream that is being restored; call BeginStreamRestore first",
         ));
     }
     let home = homes.home_of_any_stream(stream.id).filter(|home| home.origin == origin);

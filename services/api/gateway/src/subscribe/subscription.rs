@@ -219,6 +219,7 @@ async fn spawn_subscription(
         stream_row: stream.clone(),
         format,
         order_state: OrderState::new(&gateway, &stream, order),
+        delivery_order: order,
         current_range: None,
         merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
             .then(|| KeyOrderMergeState::new(order)),
@@ -287,6 +288,7 @@ struct Subscription {
     stream_row: Arc<StreamRow>,
     plan: ReadPlan,
     format: DeliveryFormat,
+    delivery_order: DeliveryOrder,
     /// Set for a home stream or an ordered stream.
     order_state: Option<OrderState>,
     /// For such a stream, the range of the lane that is being delivered.
@@ -647,9 +649,14 @@ impl Subscription {
         // A client that has closed its side still reads until its credit is used up.
         let mut requests_closed = false;
         let mut linger_until: Option<Instant> = None;
-        let mut order_watch = self.order().and_then(StreamOrder::ordered_stream).cloned();
-        let has_order = self.order_state.is_some();
+        let mut order_watch: Option<OrderedStream> = None;
         loop {
+            // A conversion changes both of these.
+            let has_order = self.order_state.is_some();
+            let ordered_stream = self.order().and_then(StreamOrder::ordered_stream);
+            if order_watch.is_some() != ordered_stream.is_some() {
+                order_watch = ordered_stream.cloned();
+            }
             if self.awaits_restore {
                 return tokio::select! {
                     biased;

@@ -116,9 +116,8 @@ impl<'a> ResolvedCommit<'a> {
             for (partition, lane) in topic.partitions.iter().zip(lanes) {
                 let Ok(lane) = lane else { continue };
                 let (offset, note) = notes::encode_committed_offset(committed_offset(partition));
-                let offset =
-                    stream.clamp_offset_to_epoch_end(*lane, offset, partition.committed_leader_epoch);
-                let positions = stream.stored_lane_offsets(session.caller(), *lane, offset).await;
+                let epoch = partition.committed_leader_epoch;
+                let positions = stream.committed_lane_offsets(session.caller(), *lane, offset, epoch).await;
                 let positions =
                     positions.map_err(|error| error_codes::to_kafka_group_error(&error))?.into_iter();
                 offsets

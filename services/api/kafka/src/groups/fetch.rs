@@ -1,6 +1,6 @@
 //! Handles OffsetFetch, which returns the offsets at which a group resumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
@@ -321,13 +321,22 @@ async fn fetch_all_offsets<C: Caller>(
         .collect();
     let mut offsets_by_topic: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
     for group in run_concurrently(group_lookups).await {
-        let positions = committed_positions(group?);
+        let group = group?;
+        let mut positions = committed_positions(group.clone());
         let Some(stream) = positions.keys().next().and_then(|lane| caller.cached_stream_by_id(lane.stream))
         else {
             continue;
         };
+        if stream.regional_history.is_some() {
+            let committed: BTreeSet<_> = positions.keys().map(|lane| lane.partition).collect();
+            positions = resume_positions(group);
+            positions.retain(|lane, _| committed.contains(&lane.partition));
+        }
         for (lane, entry) in stream.topic_positions(caller, positions).await? {
-            let Some(topic) = find::topic_for_lane(caller, lane.stream, lane.origin) else { continue };
+            let topic = find::topic_for_lane(caller, lane.stream, lane.origin);
+            let Some(topic) = topic.filter(|topic| topic.writer_region().origin == lane.origin) else {
+                continue;
+            };
             let partition = lane.partition.0.cast_signed();
             let position = if has_pending_offset_commit(&topic, lane, unstable_lanes) {
                 PartitionOffset::unstable_commit_error(partition)

@@ -44,6 +44,9 @@ pub(super) fn internal_stream() -> Arc<StreamView> {
             home: None,
             is_home_region: false,
             ordered_lane_origins: Vec::new(),
+            regional_history: None,
+            is_converting: false,
+            write_revision: 0,
         })
     });
     Arc::clone(&INTERNAL_STREAM)

@@ -73,25 +73,31 @@ impl Topic {
         stream: Arc<StreamView>,
         predicate: impl Fn(&WriterRegion) -> bool,
     ) -> Option<Self> {
-        let writer_region_index = stream.writer_regions.iter().position(predicate)?;
+        let writer_region_index = stream.listed_writers().iter().position(predicate)?;
         Some(Self { stream, writer_region_index, alias: None })
     }
 
-    /// Returns the aliases of the topic's lanes.
-    fn aliases(self) -> impl Iterator<Item = Self> {
-        let WriterRegion { region, origin, is_closed_incarnation } = self.writer_region();
-        let has_incarnation_name =
-            !is_closed_incarnation && WriterRegion::for_closed_incarnation(region, *origin).is_some();
-        let aliases = [
-            self.is_written_here().then_some(TopicAlias::RegionPrefixed),
-            has_incarnation_name.then_some(TopicAlias::IncarnationPrefixed),
-        ];
-        let has_aliases = self.stream.home.is_none();
+    /// Returns the aliases of the topic's lanes. For a converted stream, these are the former topics of all regions.
+    fn aliases(self) -> Vec<Self> {
+        let (is_view, mut aliases) = (self.stream.home.is_some(), Vec::new());
+        for (index, writer) in self.stream.writer_regions.iter().enumerate() {
+            let is_included = if is_view { index > 0 } else { index == self.writer_region_index };
+            let has_incarnation_name = !writer.is_closed_incarnation
+                && WriterRegion::for_closed_incarnation(&writer.region, writer.origin).is_some();
+            for (alias, exists) in [
+                (TopicAlias::RegionPrefixed, self.is_written_here()),
+                (TopicAlias::IncarnationPrefixed, has_incarnation_name),
+            ] {
+                if is_included && exists {
+                    aliases.push(Self {
+                        stream: self.stream.clone(),
+                        writer_region_index: index,
+                        alias: Some(alias),
+                    });
+                }
+            }
+        }
         aliases
-            .into_iter()
-            .flatten()
-            .filter(move |_| has_aliases)
-            .map(move |alias| Self { alias: Some(alias), ..self.clone() })
     }
 
     pub(crate) fn stream(&self) -> &Arc<StreamView> {
@@ -122,7 +128,16 @@ impl Topic {
     /// Whether this region's end offset for the topic is authoritative, which means that no other region can have a
     /// later one.
     pub(crate) fn has_authoritative_end_offset(&self) -> bool {
-        self.is_written_here() && (self.stream.home.is_none() || self.stream.is_home_region)
+        self.is_written_here()
+            && !self.stream.is_converting
+            && (self.stream.home.is_none() || self.stream.is_home_region)
+    }
+
+    /// Whether `batch` was appended after a conversion that this topic predates, so that its offset may be wrong.
+    pub(crate) fn predates(&self, batch: &[u8]) -> bool {
+        self.stream.home.is_none()
+            && self.is_writable_by_clients()
+            && meridian_batch::is_after_home_revision(batch, self.stream.write_revision)
     }
 
     pub(crate) fn name(&self) -> String {
@@ -138,15 +153,28 @@ impl Topic {
     /// the region is restored or the stream is recreated.
     pub(crate) fn id(&self) -> Uuid {
         let stream = u128::from(self.stream.id.0) << 32;
+        let writer = self.writer_region();
+        // A home stream's topic has the same id in every region and term. After a conversion, that is the id of its first
+        // lanes. The other topics keep their ids too, because some clients stop when an id changes.
+        let history = self.stream.regional_history.as_ref();
+        let first_origin =
+            history.and_then(|home| home.regional_segments().next()).map(|segment| segment.origin);
         // Lanes from before a region's restore get a different id prefix. Otherwise a client with a cached topic id
         // would mistake them for the live topic.
         let id_prefix = match self.alias {
-            None if !self.writer_region().is_closed_incarnation => TOPIC_ID_PREFIX,
-            None | Some(TopicAlias::IncarnationPrefixed) => INCARNATION_TOPIC_ID_PREFIX,
-            Some(TopicAlias::RegionPrefixed) => REGION_ALIAS_ID_PREFIX,
+            _ if writer.is_closed_incarnation => INCARNATION_TOPIC_ID_PREFIX,
+            Some(TopicAlias::IncarnationPrefixed) => INCARNATION_TOPIC_ID_PREFIX,
+            Some(TopicAlias::RegionPrefixed)
+                if self.writer_region_index <= 1 || first_origin == Some(writer.origin) =>
+            {
+                REGION_ALIAS_ID_PREFIX
+            }
+            None | Some(TopicAlias::RegionPrefixed) => TOPIC_ID_PREFIX,
         };
-        // A home stream's topic has the same id in every region and term.
-        let origin = if self.stream.home.is_some() { 0 } else { self.writer_region().origin.to_u32() };
+        let origin = match self.stream.home.is_some() && self.alias.is_none() {
+            true => first_origin.map_or(0, Origin::to_u32),
+            false => writer.origin.to_u32(),
+        };
         Uuid::from_u128((id_prefix << 96) | stream | u128::from(origin))
     }
 
@@ -262,7 +290,7 @@ pub(crate) fn remove_redundant_aliases(topics: &mut Vec<Topic>) -> Vec<Topic> {
 
 /// Returns a stream's topics, without aliases.
 fn topics_for_stream(stream: Arc<StreamView>) -> impl Iterator<Item = Topic> {
-    (0..stream.writer_regions.len()).map(move |writer_region_index| Topic {
+    (0..stream.listed_writers().len()).map(move |writer_region_index| Topic {
         stream: stream.clone(),
         writer_region_index,
         alias: None,
@@ -338,6 +366,9 @@ mod tests {
             home: None,
             is_home_region: false,
             ordered_lane_origins: Vec::new(),
+            regional_history: None,
+            is_converting: false,
+            write_revision: 0,
         })
     }
 

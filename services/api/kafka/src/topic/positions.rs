@@ -3,14 +3,48 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_types::home::StreamHome;
 use meridian_types::{Cursor, Lane, Offset};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 
-use crate::{Caller, StreamView};
+use crate::{Caller, StreamView, WriterRegion};
 
 impl StreamView {
     pub(crate) fn is_ordered(&self) -> bool {
         !self.ordered_lane_origins.is_empty()
+    }
+
+    /// Returns the writers that have a listed topic.
+    pub(crate) fn listed_writers(&self) -> &[WriterRegion] {
+        if self.home.is_some() { &self.writer_regions[..1] } else { &self.writer_regions }
+    }
+
+    /// Returns the regional history if `epoch` is a leader epoch from before the stream was converted.
+    fn history_after_epoch(&self, epoch: i32) -> Option<&StreamHome> {
+        let history = self.regional_history.as_deref()?;
+        (1..=i32::from(history.regional_segments().next()?.term)).contains(&epoch).then_some(history)
+    }
+
+    /// If an offset from leader epoch `epoch` means another event in `view` than it did before the stream's conversion,
+    /// returns the lane to which it referred, and that lane's end at the conversion.
+    pub(crate) fn renumbered_lane(&self, view: Lane, epoch: i32) -> Option<(Lane, Offset)> {
+        let (history, origin) = (self.history_after_epoch(epoch)?, self.writer_regions.get(1)?.origin);
+        (StreamHome::is_view_origin(view.origin) && history.is_renumbered(view.partition, origin))
+            .then(|| (Lane { origin, ..view }, history.regional_end(view.partition, origin)))
+    }
+
+    /// Like [`Self::stored_lane_offsets`], for an offset that a client has read in leader epoch `epoch`.
+    pub(crate) async fn committed_lane_offsets(
+        &self,
+        caller: &impl Caller,
+        lane: Lane,
+        offset: Offset,
+        epoch: i32,
+    ) -> Result<Vec<(Lane, Offset)>, ApiError> {
+        if let Some((stored, end)) = self.renumbered_lane(lane, epoch) {
+            return Ok(vec![(stored, offset.min(end))]);
+        }
+        self.stored_lane_offsets(caller, lane, self.clamp_offset_to_epoch_end(lane, offset, epoch)).await
     }
 
     /// Returns the stored lanes that make up a topic's lane, each with the next offset for a reader at topic offset
@@ -21,7 +55,14 @@ impl StreamView {
         lane: Lane,
         offset: Offset,
     ) -> Result<Vec<(Lane, Offset)>, ApiError> {
-        if self.home.is_none() {
+        if self.is_converting && self.home.is_none() {
+            // The offset may come from a node that has finished the conversion.
+            return Err(ApiError::new(
+                Reason::NotLeader,
+                format!("stream {} is being converted; try again", self.name),
+            ));
+        }
+        if !StreamHome::is_view_origin(lane.origin) {
             return Ok(vec![(lane, offset)]);
         }
         let cursor = caller.cursor_at(lane, offset).await?;
@@ -30,9 +71,13 @@ impl StreamView {
 
     /// Returns the stored lanes that make up a topic's lane. A home stream or an ordered stream can have several.
     pub(crate) fn stored_lanes(&self, lane: Lane) -> impl Iterator<Item = Lane> + use<> {
-        let mut origins =
-            self.home.as_ref().map_or_else(|| BTreeSet::from([lane.origin]), |home| home.origins());
-        origins.extend(&self.ordered_lane_origins);
+        let origins: BTreeSet<_> =
+            match self.home.as_ref().filter(|_| StreamHome::is_view_origin(lane.origin)) {
+                Some(home) => {
+                    home.origins().into_iter().chain(self.ordered_lane_origins.iter().copied()).collect()
+                }
+                None => BTreeSet::from([lane.origin]),
+            };
         origins.into_iter().map(move |origin| Lane { origin, ..lane })
     }
 
@@ -43,9 +88,9 @@ impl StreamView {
         lane: Lane,
         cursor: &Cursor,
     ) -> Result<Offset, ApiError> {
-        match &self.home {
-            Some(_) => caller.first_unread_offset(lane, cursor).await,
-            None => Ok(cursor.next(lane.origin, lane.partition)),
+        match StreamHome::is_view_origin(lane.origin) {
+            true => caller.first_unread_offset(lane, cursor).await,
+            false => Ok(cursor.next(lane.origin, lane.partition)),
         }
     }
 
@@ -65,6 +110,9 @@ impl StreamView {
     /// Limits an offset that a client read in an earlier leader epoch (an earlier term of the stream's home) to that
     /// epoch's end. Offsets past that end are now unused, or hold events that the client has not read.
     pub(crate) fn clamp_offset_to_epoch_end(&self, lane: Lane, offset: Offset, epoch: i32) -> Offset {
+        if !StreamHome::is_view_origin(lane.origin) || self.history_after_epoch(epoch).is_some() {
+            return offset;
+        }
         let home_and_term = self.home.as_ref().zip(u16::try_from(epoch).ok());
         home_and_term
             .and_then(|(home, term)| home.end_of_term(lane.partition, term))
@@ -82,8 +130,12 @@ impl StreamView {
             (Cursor::start(self.id), BTreeMap::<Lane, v1::CommittedLane>::new());
         for (lane, position) in stored {
             cursor.set(lane.origin, lane.partition, Offset(position.next));
-            if self.stored_lanes(lane).any(|stored_lane| stored_lane == lane) {
-                let last_commit = positions.entry(Lane { origin: home.view_origin(), ..lane }).or_default();
+            if self.regional_history.is_some() {
+                positions.insert(lane, position.clone());
+            }
+            let view = Lane { origin: home.view_origin(), ..lane };
+            if self.stored_lanes(view).any(|stored_lane| stored_lane == lane) {
+                let last_commit = positions.entry(view).or_default();
                 if position.committed_ms >= last_commit.committed_ms {
                     *last_commit = position;
                 }
@@ -100,7 +152,7 @@ impl StreamView {
 mod tests {
     use std::sync::Arc;
 
-    use meridian_types::home::{Move, StreamHome};
+    use meridian_types::home::Move;
     use meridian_types::{Partition, Timestamp};
 
     use super::*;

@@ -267,12 +267,24 @@ fn leader_epoch_end_offset(
         // Clients without epoch support commit leader epoch 0, which no region ever has. Treat 0 as the current epoch,
         // because resuming from such a client's offsets skips no events.
         0 => Some((0, extent.end_offset)),
+        // The client's offset is from this region's lane before a conversion. Any later end could make it skip events.
+        earlier_epoch if topic.stream().renumbered_lane(lane, earlier_epoch).is_some() => {
+            Some((earlier_epoch, extent.start_offset))
+        }
         // The client last read before the stream's home moved. Return the end of that epoch, so that a client that read
         // past a forced cut detects the truncation.
-        earlier_epoch @ 1.. if earlier_epoch < epoch && topic.stream().home.is_some() => Some((
-            earlier_epoch,
-            topic.stream().clamp_offset_to_epoch_end(lane, Offset(i64::MAX.cast_unsigned()), earlier_epoch),
-        )),
+        earlier_epoch @ 1..
+            if earlier_epoch < epoch && topic.stream().home.is_some() && !topic.is_alias() =>
+        {
+            Some((
+                earlier_epoch,
+                topic.stream().clamp_offset_to_epoch_end(
+                    lane,
+                    Offset(i64::MAX.cast_unsigned()),
+                    earlier_epoch,
+                ),
+            ))
+        }
         // The client last read before the region was restored. Those events are in other lanes, so the client continues
         // at the start of the current lane.
         earlier_epoch @ 1.. if earlier_epoch < epoch => Some((earlier_epoch, extent.start_offset)),

@@ -193,7 +193,10 @@ async fn resolve_requested_lanes<C: Caller>(
         Ok(topic) if !topic.is_writable_by_clients() || !caller.can_publish(topic.stream().id) => {
             Err(ResponseError::TopicAuthorizationFailed)
         }
-        Ok(topic) if topic.stream().home.as_ref().is_some_and(|home| home.pending_move.is_some()) => {
+        Ok(topic)
+            if topic.stream().is_converting
+                || topic.stream().home.as_ref().is_some_and(|home| home.pending_move.is_some()) =>
+        {
             Err(ResponseError::CoordinatorLoadInProgress)
         }
         // Log the reason for the rejection, because an AddPartitionsToTxn response cannot carry an error message.

@@ -14,6 +14,7 @@ use crate::handle::ShardRequest;
 use crate::message::LogPoint;
 use crate::past_producers::ProducerLoad;
 use crate::pending_requests::{PublishReply, ReplyChannel};
+use crate::placement::StreamWriteState;
 use crate::producer_lookups::{LaneProducerState, LaneQuery, LookupContext};
 use crate::producers::ProducerKey;
 use crate::retry_rows::is_probe_outdated;
@@ -171,12 +172,17 @@ impl ShardTaskState {
             Err(rejection) => return reply.complete(Err(rejection)),
         };
         let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
-        let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
-        let known_revision = home.as_ref().map_or(0, |home| home.revision);
-        let home_revision = known_revision.max(self.fenced_home_revision(publish.stream));
+        let origin = self.task.shard.origin;
+        let StreamWriteState { home, revision, is_converting } =
+            self.task.placement.write_state(publish.stream);
+        // An ordered stream's voters write their promises during a conversion.
+        let is_order_record = publish.partition == ORDER_PARTITION && home.is_none();
+        let home_revision =
+            if is_order_record { 0 } else { revision.max(self.fenced_home_revision(publish.stream)) };
         // A restore fills the lanes of all origins, whichever is the home.
         let home = home.filter(|_| !era.is_restoring || publish.position.is_none());
-        if (known_revision < home_revision
+        if (revision < home_revision
+            || (is_converting && !is_order_record)
             || home.as_ref().is_some_and(|home| !home.accepts_events_from(origin)))
             && !is_marker(&publish.batch)
             && !(NodeMutant::NoWriteFence.is_enabled()

@@ -71,6 +71,8 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
                         | HomeChange::CoupleStreams(_)
                         | HomeChange::AbandonBatch(_)
                         | HomeChange::ResetOrder(_)
+                        | HomeChange::BeginConversion(_)
+                        | HomeChange::EndConversion(_)
                         | HomeChange::Domain(_)
                 )
             ) =>

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::limits::PARTITIONS;
-use meridian_types::{Cursor, Lane, Origin, Partition, RegionId, StreamId, TenantId, Timestamp, listed};
+use meridian_types::{
+    Cursor, Lane, Offset, Origin, Partition, RegionId, StreamId, TenantId, Timestamp, listed,
+};
 use meridian_wire::v1;
 
 use super::command::DomainChange;
@@ -112,7 +114,7 @@ pub fn check_may_survive(
     );
     Err(stream_home_error(format!(
         "tenant {name} cannot survive the loss of a region, because these streams have no home or have regions of their own: {}. \
-         Delete them, or leave them out with --exclude-streams",
+         Convert those without a home with --convert-streams, delete them, or leave them out with --exclude-streams",
         listed(&names)
     )))
 }
@@ -336,6 +338,10 @@ fn end_move(
                 malformed_error(format!("the cut does not end the order of stream {}", row.name))
             })?;
             convert_ordered_stream(catalog, row, StreamHome::clone(home), domain.home, &frozen, end, now)?;
+            catalog.homes.converted_streams.insert_mut(row.id);
+            // A domain writes no move fences, so the other regions may store batches past their segments.
+            let last_term = catalog.homes.get(row.id).map(|home| u32::from(home.term - 1));
+            catalog.homes.quarantined_terms.insert_mut(row.id, Vec::from_iter(last_term));
             continue;
         }
         if end.is_some() && !home.automatic_failover {
@@ -363,7 +369,7 @@ fn end_move(
 }
 
 /// Ends the pending move of an ordered stream, and replaces the stream with a home stream that has the same order.
-fn convert_ordered_stream(
+pub(super) fn convert_ordered_stream(
     catalog: &mut Catalog,
     row: &StreamRow,
     mut ordered: StreamHome,
@@ -381,19 +387,30 @@ fn convert_ordered_stream(
     {
         return Err(malformed_error(format!("the end offsets are not those of stream {}", row.name)));
     }
-    let [order_ends, last_cut, ends] = cursors;
+    let [order_ends, mut last_cut, ends] = cursors;
+    let former_term = catalog.homes.former_home(row.id).map(|former| former.term);
+    if former_term.is_some() {
+        // Without a frozen segment, the next ones would count as regional.
+        last_cut.advance(new_home, Partition(0), Offset::ZERO);
+    }
     ordered.finish_move(new_home, &order_ends, now);
     // Even a region without events needs a segment, because it may store a batch past the cut.
     let writers = catalog.origins_of(row).filter(|origin| !catalog.origin_has_ended(*origin)).collect();
     let mut home = ordered.to_home_stream(&writers, &last_cut, &ends, now);
     record_lost_voters(catalog, row.id);
     add_hole_after_conversion(catalog, row, &mut home);
-    catalog.homes.remove(row.id);
-    catalog.homes.converted_streams.insert_mut(row.id);
+    if let Some(term) = former_term {
+        // Kafka's leader epoch must not decrease.
+        home.segments.iter_mut().filter(|segment| segment.term > 0).for_each(|segment| segment.term = term);
+        home.term = term.saturating_add(1);
+    }
+    catalog.homes.remove_order(row.id);
+    if let Some(history) = catalog.homes.transaction_cuts.get_mut(&row.id) {
+        history.first_term = home.term.into();
+    }
     if home.frozen_segments().next().is_some() {
         catalog.homes.frozen_orders.insert_mut(row.id, Arc::new(ordered));
     }
-    catalog.homes.quarantined_terms.insert_mut(row.id, vec![u32::from(home.term - 1)]);
     catalog.failovers.paths.remove_mut(&row.id);
     start_journalled_term(catalog, row.id, &home, None);
     catalog.homes.insert(row.id, home);

@@ -204,6 +204,7 @@ fn first_move_converts_an_ordered_stream_and_quarantines_later_local_writes() {
         stream_id: stream.0,
         order_ends: cursor(2).into(),
         last_cut: cursor(5).into(),
+        first_record: 0,
     };
     let cut = v1::CatalogDomainCut { frozen_orders: vec![frozen], ..Default::default() };
     test.change(DomainChange::EndMove(cut)).unwrap();
@@ -241,6 +242,7 @@ fn conversion_skips_the_offsets_of_lost_cuts() {
             stream_id: stream.0,
             order_ends: cursor(EU, 2).into(),
             last_cut: cursor(US, 5).into(),
+            first_record: 0,
         };
         let end =
             v1::CatalogEndMove { stream_id: stream.0, ends: cursor(US, 8).into(), ..Default::default() };

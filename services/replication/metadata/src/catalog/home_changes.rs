@@ -10,6 +10,7 @@ use meridian_types::{Lane, Partition, RegionId, ShardNo, StreamId, TenantId, Tim
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 
+use super::conversions::{begin_conversion, end_conversion};
 use super::domains::FailoverDomain;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{field_to_u16, parse_cursor};
@@ -87,7 +88,10 @@ pub fn survives_region_loss(catalog: &Catalog) -> bool {
 }
 
 /// Checks that an ordered stream in `region_count` regions stays readable if one region is lost.
-fn check_ordered_stream_regions(catalog: &Catalog, region_count: usize) -> Result<(), CatalogError> {
+pub(super) fn check_ordered_stream_regions(
+    catalog: &Catalog,
+    region_count: usize,
+) -> Result<(), CatalogError> {
     if region_count > 1 && !survives_region_loss(catalog) {
         return Err(stream_home_error(
             "an ordered stream in two regions needs a witness, because its readers would otherwise stop whenever either \
@@ -150,7 +154,7 @@ pub(super) fn add_stream_home(
     {
         let kind = if settings.global_order { "an ordered" } else { "a home" };
         let message = format!(
-            "stream {} already exists and is not {kind} stream; a stream's kind cannot change, so choose another name",
+            "stream {} already exists and is not {kind} stream; choose another name, or run `meridian stream convert`",
             stream.name
         );
         return Err(catalog_error(Code::StreamExists, message));
@@ -171,7 +175,7 @@ pub fn require_stream_home(
         .ok_or_else(|| catalog_error(Code::StreamNotFound, format!("stream {id} does not exist")))?;
     let home = catalog.homes.home_of_any_stream(id).ok_or_else(|| {
         stream_home_error(format!(
-            "stream {} has no home; only a stream that was created with `--home REGION` or `--order global` has one",
+            "stream {} has no home; give it one with `meridian stream convert`",
             stream.name
         ))
     })?;
@@ -188,6 +192,8 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             }
             changed
         }
+        Some(HomeChange::BeginConversion(begin)) => begin_conversion(catalog, begin)?,
+        Some(HomeChange::EndConversion(end)) => end_conversion(catalog, &end, now),
         Some(HomeChange::AbandonBatch(batch)) => catalog.homes.abandon_batch(batch),
         Some(HomeChange::ResetOrder(reset)) => reset_order(catalog, reset)?,
         Some(HomeChange::CoupleStreams(streams)) => catalog.homes.couple_streams(&streams.stream_ids),
@@ -370,6 +376,12 @@ fn begin_home_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result
     check_home_region(catalog, &stream, &name_of(requested.to))?;
     if let Some(domain) = catalog.domain_of(stream.id) {
         return begin_domain_move(catalog, FailoverDomain::clone(domain), requested);
+    }
+    if catalog.homes.pending_conversion(stream.id).is_some() && !requested.is_forced {
+        return Err(stream_home_error(format!(
+            "cannot move the home of stream {}: a conversion is in progress; try again afterwards",
+            stream.name
+        )));
     }
     // Reject the request if another move is pending. A pending move to the current home may be replaced, because it
     // only appends late events, which the requested move also does.

@@ -21,13 +21,20 @@ const MAX_ABANDONED_BATCHES_PER_STREAM: usize = 10_000;
 /// The state of all home streams and ordered streams, and the tenants' default settings for Kafka clients.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct StreamHomes {
-    home_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    pub(super) home_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     ordered_streams: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     /// Indexes the streams with a pending move.
     moving_streams: RedBlackTreeSetSync<StreamId>,
     /// The ordered streams that a failover domain has turned into home streams.
     pub(super) converted_streams: RedBlackTreeSetSync<StreamId>,
     pub(super) frozen_orders: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    pub(super) former_homes: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    /// Keeps the regional segments that frozen segments have replaced.
+    regional_histories: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    /// Each stream's last conversion. A cancelled one stays too, because its move fences do.
+    pub(super) conversions: RedBlackTreeMapSync<StreamId, v1::CatalogConversion>,
+    /// Indexes the streams with a pending conversion.
+    pub(super) converting_streams: RedBlackTreeSetSync<StreamId>,
     pub(super) transaction_cuts: RedBlackTreeMapSync<StreamId, v1::CatalogTransactionCuts>,
     pub(super) kafka_defaults: RedBlackTreeMapSync<TenantId, v1::KafkaDefaults>,
     pub(super) quarantined_terms: RedBlackTreeMapSync<StreamId, Vec<u32>>,
@@ -63,11 +70,33 @@ impl StreamHomes {
         self.home_of_ordered_stream(stream).or_else(|| self.frozen_orders.get(&stream))
     }
 
+    /// Returns the home that has a stream's regional segments, if the stream was converted from an ordinary stream.
+    pub fn regional_history(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
+        let home = self
+            .regional_histories
+            .get(&stream)
+            .or_else(|| self.former_home(stream))
+            .or_else(|| self.get(stream));
+        home.filter(|home| home.regional_segments().next().is_some())
+    }
+
+    /// Returns the last home that an ordered stream had as a home stream. Its term is the stream's Kafka leader epoch.
+    pub fn former_home(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
+        self.former_homes.get(&stream)
+    }
+
+    /// Returns the end of the events that a lane received while its stream was ordinary, or 0 if it was not converted.
+    pub fn regional_end(&self, lane: Lane) -> Offset {
+        self.regional_history(lane.stream)
+            .map_or(Offset::ZERO, |home| home.regional_end(lane.partition, lane.origin))
+    }
+
     pub fn streams_with_cuts(&self) -> impl Iterator<Item = StreamId> {
         self.ordered_streams.keys().chain(self.frozen_orders.keys()).copied()
     }
 
-    /// Whether the stream was requested as an ordered stream. The API reports that kind even after a conversion.
+    /// Whether the stream was requested as an ordered stream. The API reports that kind even after a failover domain has
+    /// converted it.
     pub fn was_created_as_ordered(&self, stream: StreamId) -> bool {
         self.ordered_streams.contains_key(&stream) || self.converted_streams.contains(&stream)
     }
@@ -88,6 +117,14 @@ impl StreamHomes {
     }
 
     pub(super) fn insert(&mut self, stream: StreamId, home: StreamHome) {
+        if let Some(replaced) =
+            self.pending_conversion(stream).filter(|row| row.revision != home.revision).cloned()
+        {
+            self.close_conversion(
+                replaced,
+                "a move of its home interrupted the conversion; try again".to_owned(),
+            );
+        }
         if home.pending_move.is_some() {
             self.moving_streams.insert_mut(stream);
         } else {
@@ -97,12 +134,26 @@ impl StreamHomes {
         homes.insert_mut(stream, Arc::new(home));
     }
 
+    /// Removes the state of an ordered stream that becomes a home stream. Decisions about its transactions stay.
+    pub(super) fn remove_order(&mut self, stream: StreamId) {
+        if let Some(history) = self.regional_history(stream).cloned() {
+            self.regional_histories.insert_mut(stream, history);
+        }
+        self.ordered_streams.remove_mut(&stream);
+        self.former_homes.remove_mut(&stream);
+        self.quarantined_terms.remove_mut(&stream);
+    }
+
     pub(super) fn remove(&mut self, stream: StreamId) {
         self.home_streams.remove_mut(&stream);
         self.ordered_streams.remove_mut(&stream);
         self.moving_streams.remove_mut(&stream);
         self.converted_streams.remove_mut(&stream);
         self.frozen_orders.remove_mut(&stream);
+        self.former_homes.remove_mut(&stream);
+        self.regional_histories.remove_mut(&stream);
+        self.conversions.remove_mut(&stream);
+        self.converting_streams.remove_mut(&stream);
         self.transaction_cuts.remove_mut(&stream);
         self.quarantined_terms.remove_mut(&stream);
         self.abandoned_batches.remove_mut(&stream);
@@ -211,6 +262,7 @@ impl StreamHomes {
             defaults: Some(*defaults),
         };
         state.domains = self.domains().map(|domain| domain.to_wire()).collect();
+        state.conversions = self.conversions.values().cloned().collect();
         state.last_cuts = self.cut_lanes.to_wire();
         state.domain_revision = self.domain_revision;
         state.kafka_defaults = self.kafka_defaults.iter().map(to_wire).collect();
@@ -227,8 +279,14 @@ impl StreamHomes {
                 homes.quarantined_terms.insert_mut(StreamId(home.stream_id), home.quarantined_terms.clone());
             }
             homes.insert(StreamId(home.stream_id), home_from_wire(home)?);
-            if let Some(frozen) = &home.frozen_order {
-                homes.frozen_orders.insert_mut(StreamId(home.stream_id), Arc::new(home_from_wire(frozen)?));
+            for (earlier, map) in [
+                (&home.frozen_order, &mut homes.frozen_orders),
+                (&home.former_home, &mut homes.former_homes),
+                (&home.regional_history, &mut homes.regional_histories),
+            ] {
+                if let Some(earlier) = earlier {
+                    map.insert_mut(StreamId(home.stream_id), Arc::new(home_from_wire(earlier)?));
+                }
             }
             if !home.abandoned_batches.is_empty() {
                 let batches =
@@ -241,6 +299,9 @@ impl StreamHomes {
             if let Some(cuts) = &home.transaction_cuts {
                 homes.transaction_cuts.insert_mut(StreamId(home.stream_id), cuts.clone());
             }
+        }
+        for row in &state.conversions {
+            homes.store_conversion(row.clone());
         }
         for row in &state.kafka_defaults {
             homes.kafka_defaults.insert_mut(TenantId(row.tenant_id), row.defaults.unwrap_or_default());
@@ -266,6 +327,8 @@ fn home_to_wire(stream: StreamId, home: &StreamHome, homes: &StreamHomes) -> v1:
         ends: segment.ends.iter().map(|end| end.0).collect(),
         ended_at_ms: segment.ended_at.0,
     });
+    let earlier_to_wire =
+        |earlier: &Arc<StreamHome>| Box::new(home_to_wire(stream, earlier, &StreamHomes::default()));
     v1::CatalogHome {
         stream_id: stream.0,
         origin: Some(home.origin.into()),
@@ -277,10 +340,9 @@ fn home_to_wire(stream: StreamId, home: &StreamHome, homes: &StreamHomes) -> v1:
         segments: segments.collect(),
         transaction_cuts: homes.transaction_cuts.get(&stream).cloned(),
         quarantined_terms: homes.quarantined_terms.get(&stream).cloned().unwrap_or_default(),
-        frozen_order: homes
-            .frozen_orders
-            .get(&stream)
-            .map(|frozen| Box::new(home_to_wire(stream, frozen, &StreamHomes::default()))),
+        frozen_order: homes.frozen_orders.get(&stream).map(earlier_to_wire),
+        former_home: homes.former_homes.get(&stream).map(earlier_to_wire),
+        regional_history: homes.regional_histories.get(&stream).map(earlier_to_wire),
         abandoned_batches: homes
             .abandoned_batches(stream)
             .map(|(Partition(partition), fingerprint)| v1::CatalogAbandonedBatch { partition, fingerprint })

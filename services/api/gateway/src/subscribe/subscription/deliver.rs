@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_batch::is_restored_batch;
+use meridian_sequencer::StreamOrder;
 use meridian_sequencer::reader::ReadableRange;
-use meridian_sequencer::{StreamOrder, stage_of};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset};
 use meridian_wire::{ApiError, Reason, v1};
@@ -163,7 +163,7 @@ impl Subscription {
             );
             return Err(ApiError::new(Reason::NotReady, message).into());
         }
-        let stage = self.current_span().map_or(0, stage_of);
+        let stage = self.current_stage(due_read.lane, due_read.from_offset);
         if self.key_index.as_mut().is_some_and(|keys| keys.schedule_scan_for(&batches, stage)) {
             // Drop these batches and read them again later, because the key scan needs their memory.
             self.plan.requeue_lane(due_read.lane);
@@ -419,7 +419,7 @@ impl Subscription {
             permit = budget.acquire(max_bytes) => permit.unwrap_or_default(),
         };
         let (batch, newest_by_key) = (batch.clone(), self.key_index.as_ref().map(KeyIndex::newest_by_key));
-        let stage = self.current_span().map_or(0, stage_of);
+        let stage = self.current_stage(lane, first);
         let run_split = move || -> Result<BatchSplitter, ApiError> {
             let mut parts = format
                 .split_batch(lane, batch, first)
@@ -506,6 +506,10 @@ impl Subscription {
             }
             (Ok(Some((mut stored, mut end, permit))), _) => {
                 self.pending_repairs.clear(lane);
+                if self.may_follow_conversion(&stored) && Box::pin(self.follow_conversion(&stored)).await? {
+                    self.plan.requeue_lane(lane);
+                    return Ok(None);
+                }
                 if self.order_state.is_some() {
                     let Some(span_end) =
                         Box::pin(self.restrict_to_order(lane, &mut stored, end, limit)).await?

@@ -2,17 +2,18 @@
 //! allows, and follows moves of the home.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use meridian_batch::is_after_home_revision;
 use meridian_metadata::catalog::{FeatureLevel, StreamRow};
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::visibility::{quarantine_end, started_domain};
-use meridian_sequencer::StreamOrder;
 use meridian_sequencer::reader::{
     OrderReader, ReadableRange, cuts_passed, follows_planned_cut, hole_across, is_cursor_from_newer_home,
     truncate_batches_at, without_lost_offsets,
 };
+use meridian_sequencer::{StreamOrder, stage_of};
 use meridian_storage::index::TransactionStatus;
 use meridian_types::home::Span;
 use meridian_types::mutant::NodeMutant;
@@ -22,6 +23,9 @@ use meridian_wire::{ApiError, Reason};
 use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
 use crate::late_events::resolve_late_batches;
+
+/// How long a subscription waits for its node to apply a conversion, before the reader must try another node.
+const CONVERSION_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A subscription's state for reading a stream in its order.
 pub(super) struct OrderState {
@@ -58,7 +62,7 @@ impl OrderState {
         })
     }
 
-    /// Reloads the order if a home stream has moved, or an ordered stream has become a home stream. Returns whether it did.
+    /// Reloads the order if a home stream has moved, or the stream was converted. Returns whether it did.
     fn reload_order(&mut self, gateway: &Gateway, stream: StreamId) -> bool {
         let revision = gateway.catalog().state().homes().get(stream).map(|home| home.revision);
         if revision == self.reader.order.home().map(|home| home.revision) {
@@ -66,6 +70,7 @@ impl OrderState {
         }
         let Some(order) = gateway.sequencer().order_without_cuts(stream) else { return false };
         self.reader.may_have_more_ranges |= order.cuts().is_some();
+        self.reader_knows_newer_home &= order.home().is_some();
         self.reader.order = order;
         self.end_offsets_at_start.clear();
         self.lanes_awaiting_move.clear();
@@ -90,6 +95,51 @@ impl Subscription {
         self.current_range?.span()
     }
 
+    /// Returns the stage with which the batch at `offset`, in the current range, is ranked.
+    pub(super) fn current_stage(&self, lane: Lane, offset: Offset) -> u64 {
+        let span = self.current_span().filter(|_| self.key_index.is_some());
+        span.filter(|_| offset >= self.gateway.catalog().state().homes().regional_end(lane))
+            .map_or(0, stage_of)
+    }
+
+    /// Whether `batches` of a stream that this reader knows as ordinary may follow its conversion.
+    pub(super) fn may_follow_conversion(&self, batches: &[LaneBatch]) -> bool {
+        self.order_state.is_none()
+            && !self.reads_deleted_stream
+            && batches.iter().any(|batch| is_after_home_revision(&batch.batch, 0))
+    }
+
+    /// Waits until this node knows the conversion that precedes `batches`, and switches to the stream's order unless it
+    /// was cancelled. Returns whether it switched, in which case the lane must be read again.
+    ///
+    /// # Errors
+    /// NOT_READY if this node's catalog lags.
+    pub(super) async fn follow_conversion(&mut self, batches: &[LaneBatch]) -> Result<bool, ApiError> {
+        let (gateway, stream) = (self.gateway.clone(), self.stream);
+        let is_known = |_: &u64| {
+            let revision = gateway.catalog().state().homes().write_revision(stream);
+            !batches.iter().any(|batch| is_after_home_revision(&batch.batch, revision))
+        };
+        let mut applied = gateway.catalog().watch_applied_entry_count();
+        let is_known = tokio::time::timeout(CONVERSION_LAG_TIMEOUT, applied.wait_for(is_known))
+            .await
+            .is_ok_and(|result| result.is_ok());
+        let Some(row) = gateway.catalog().state().stream(stream).filter(|_| is_known).cloned() else {
+            let message = format!(
+                "this node has not learnt of the conversion of stream {} yet; resume from your cursor",
+                self.stream_row.name
+            );
+            return Err(ApiError::new(Reason::NotReady, message));
+        };
+        self.order_state = OrderState::new(&gateway, &row, self.delivery_order);
+        if self.order_state.is_some() {
+            self.restart_merge();
+            self.update_lanes(&row);
+            self.plan.requeue_lagging_lanes();
+        }
+        Ok(self.order_state.is_some())
+    }
+
     /// Reloads the stream's home from the catalog, and updates the lanes to read if the home has moved.
     ///
     /// # Errors
@@ -97,11 +147,13 @@ impl Subscription {
     pub(super) fn refresh_home(&mut self) -> Result<(), ApiError> {
         let Some(state) = &mut self.order_state else { return Ok(()) };
         let catalog = self.gateway.catalog().state();
-        let Some(row) = catalog.homes().get(self.stream).and_then(|_| catalog.stream(self.stream)) else {
+        let Some(row) =
+            catalog.homes().home_of_any_stream(self.stream).and_then(|_| catalog.stream(self.stream))
+        else {
             return Ok(());
         };
         // While ranges are loaded, the flag records how they were loaded.
-        if state.reader.loaded_ranges.is_empty() {
+        if state.reader.loaded_ranges.is_empty() && catalog.homes().get(self.stream).is_some() {
             state.reader.is_lockstep = !row.past_partition_counts.is_empty();
         }
         if state.reload_order(&self.gateway, self.stream) {

@@ -265,7 +265,7 @@ async fn delete_offsets<C: Caller>(
         }
     }
     for (stream, stream_topics) in streams.into_values() {
-        if stream_topics.len() == stream.writer_regions.len() {
+        if stream.listed_writers().iter().all(|writer| stream_topics.contains_key(&writer.origin)) {
             delete_group(caller, stream.name.as_str(), &name.name).await?;
             continue;
         }

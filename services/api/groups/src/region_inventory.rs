@@ -34,7 +34,7 @@ impl ActiveGlobalGroup {
 
 fn locally_stored_tenants(manager: &GroupManager) -> BTreeSet<TenantId> {
     let (catalog, local_region) = (manager.catalog().state(), manager.shard_host().local_origin().region);
-    let mut tenants: BTreeSet<TenantId> = catalog.streams().map(|stream| stream.tenant).collect();
+    let mut tenants: BTreeSet<TenantId> = catalog.tenants_with_streams().collect();
     tenants.retain(|tenant| stores_tenant(&catalog, local_region, *tenant));
     tenants
 }

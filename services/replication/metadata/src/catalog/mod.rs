@@ -62,6 +62,7 @@ mod share_groups;
 mod snapshot;
 mod state;
 mod stream_restores;
+mod stream_table;
 #[cfg(test)]
 mod tests;
 mod tier_changes;

@@ -18,6 +18,7 @@ use super::quotas::update_tenant_partition_count;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::shard_set_wire::{shard_sets_from_wire, shard_sets_to_wire};
 use super::state::{BootstrapInfo, Catalog, RecordedReply};
+use super::stream_table::split_snapshot;
 use super::{access_wire, billing};
 use crate::machine::UnsupportedDataError;
 
@@ -37,7 +38,6 @@ impl Catalog {
             regions: self.regions.values().map(|row| row.as_ref().into()).collect(),
             nodes: self.nodes.values().map(|row| row.as_ref().into()).collect(),
             tenants: self.tenants.values().map(|row| row.as_ref().into()).collect(),
-            streams: self.streams.values().map(|row| row.as_ref().into()).collect(),
             next_stream_id: self.next_stream_id,
             zones: self.zones.to_wire(),
             next_tenant_id: self.next_tenant_id,
@@ -73,7 +73,7 @@ impl Catalog {
         self.failovers.write_to_snapshot(&mut wire_state);
         self.homes.write_to_snapshot(&mut wire_state);
         self.restores.write_to_snapshot(&mut wire_state);
-        wire_state.encode_to_vec().into()
+        self.streams.encode_snapshot(&wire_state).into()
     }
 
     /// The inverse of [`Catalog::to_bytes`].
@@ -83,7 +83,7 @@ impl Catalog {
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, UnsupportedDataError> {
         let damaged_error =
             |reason: &str| UnsupportedDataError(format!("the catalog snapshot is damaged: {reason}"));
-        let mut state = v1::CatalogState::decode(bytes).map_err(|e| damaged_error(&e.to_string()))?;
+        let (mut state, streams) = split_snapshot(bytes).map_err(|e| damaged_error(&e.to_string()))?;
         if state.version != SNAPSHOT_LAYOUT_VERSION {
             return Err(UnsupportedDataError(format!(
                 "the catalog snapshot has layout {}, but this release supports layout {SNAPSHOT_LAYOUT_VERSION}; run the \
@@ -134,11 +134,17 @@ impl Catalog {
             let tenant = TenantRow::try_from(tenant).map_err(to_unsupported_error)?;
             catalog.insert_tenant(tenant);
         }
-        for stream in state.streams {
+        for stream in streams {
+            let stream = v1::CatalogStream::decode_length_delimited(stream)
+                .map_err(|e| damaged_error(&e.to_string()))?;
             let stream = StreamRow::try_from(stream).map_err(to_unsupported_error)?;
-            let mut ids_by_name = catalog.stream_ids_by_name.get(&stream.tenant).cloned().unwrap_or_default();
-            ids_by_name.insert_mut(stream.name.clone(), stream.id);
-            catalog.stream_ids_by_name.insert_mut(stream.tenant, ids_by_name);
+            if !catalog.stream_ids_by_name.contains_key(&stream.tenant) {
+                catalog.stream_ids_by_name.insert_mut(stream.tenant, Default::default());
+            }
+            // Insert in place, because an insertion into a clone copies a whole path of the tree.
+            if let Some(ids_by_name) = catalog.stream_ids_by_name.get_mut(&stream.tenant) {
+                ids_by_name.insert_mut(stream.name.clone(), stream.id);
+            }
             update_tenant_partition_count(&mut catalog, stream.tenant, 0, stream.settings.partitions);
             catalog.streams.insert_mut(stream.id, Arc::new(stream));
         }

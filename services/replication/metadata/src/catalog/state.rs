@@ -30,6 +30,7 @@ use super::restore_rows::Restores;
 use super::rows::{NodeRow, RegionRow, StreamDeletion, StreamRow, TenantRow};
 use super::shard_set_rows::ShardSets;
 use super::share_groups::ShareGroups;
+use super::stream_table::StreamTable;
 use super::tier_rows::StreamTier;
 use super::tiers::Tiers;
 use super::trim_times::TrimTimes;
@@ -53,7 +54,7 @@ pub struct Catalog {
     pub(crate) tenants: RedBlackTreeMapSync<TenantId, Arc<TenantRow>>,
     pub(crate) tenant_ids_by_name: RedBlackTreeMapSync<TenantName, TenantId>,
     pub(crate) access: AccessControlState,
-    pub(crate) streams: RedBlackTreeMapSync<StreamId, Arc<StreamRow>>,
+    pub(crate) streams: StreamTable,
     pub(crate) stream_deletions: RedBlackTreeMapSync<StreamId, Arc<StreamDeletion>>,
     /// Trim cursor of each trimmed stream. It is not in `StreamRow`, because replies include that struct and a cursor
     /// can be large.

@@ -15,7 +15,7 @@ use meridian_metadata::{
     CatalogGroup, FatalErrorHandler, PeerChannels, PlacementGroup, PlacementHandle,
     RaftGroupConfig as RaftConfig, RaftRouter,
 };
-use meridian_mirror::{DurableMarks, NodeIdentity};
+use meridian_mirror::{DurableMarks, LinkMemory, NodeIdentity};
 use meridian_region::{
     BootstrapError, BootstrapPlan, CatalogBackedShardCatalog, ClusterAccess, Founder, RegionAgent,
     RegionConfig, announce_cluster_to_founders, build_peer_validator, join_cluster, join_region,
@@ -138,6 +138,7 @@ impl RaftGroups {
         let token_verifier = config.token_verifier();
         tasks.spawn(token_verifier.clone().run_key_refresh());
         let node = Node {
+            link_memory: Arc::new(LinkMemory::new(config.limits.link_credit_bytes_usize())),
             config,
             local_node,
             local_origin: startup_origin,

@@ -23,7 +23,7 @@ pub(super) struct RegionLayout<'a> {
     pub catalog_quorum: QuorumStatus,
     pub dead_nodes: BTreeSet<NodeId>,
     pub full_nodes: BTreeSet<NodeId>,
-    /// If true, home leases and Kafka's routing also need a majority of all the region's nodes.
+    /// Other regions consider this one down, and take over its homes, unless they reach most of its nodes.
     pub has_other_regions: bool,
 }
 

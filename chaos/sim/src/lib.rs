@@ -21,4 +21,4 @@ pub mod topology;
 mod trace;
 mod write_queue;
 
-pub use cluster::seed_has_planned_stops;
+pub use cluster::{seed_has_balancing, seed_has_planned_stops};

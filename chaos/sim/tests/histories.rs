@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use meridian_sim::coverage::Coverage;
-use meridian_sim::{mutants, run, seed_has_planned_stops, topology};
+use meridian_sim::{mutants, run, seed_has_balancing, seed_has_planned_stops, topology};
 use meridian_types::mutant::Mutant;
 
 /// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base_count`.
@@ -69,6 +69,11 @@ fn invariants_hold_during_planned_stops() {
     let completed = coverage.count("planned stop: handover completes");
     let timed_out = coverage.count("planned stop: handover times out");
     assert!(completed >= timed_out, "{completed} handovers completed, but {timed_out} timed out");
+}
+
+#[test]
+fn invariants_hold_during_balancing() {
+    check_histories(seeds_with(seed_has_balancing, 30), &["change: Balancing", "change: CancelMove"]);
 }
 
 #[test]

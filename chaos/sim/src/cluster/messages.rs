@@ -72,6 +72,7 @@ impl SimCluster {
                 if let Some(process) = self.process(to) {
                     process.received_heartbeats.insert(from, (heartbeat.clone(), now));
                 }
+                super::balancing::report_load(self, local_node, &heartbeat);
                 self.step_drivers_on(local_node, &DriverInput::Heartbeat(heartbeat));
             }
             Packet::FenceRequests(epochs) => {

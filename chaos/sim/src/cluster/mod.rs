@@ -4,6 +4,7 @@
 //! effects (in the same order as the shard task) are simulated. Raft is modelled as a sequence of commands that every
 //! node eventually applies.
 
+mod balancing;
 mod catalog;
 mod clients;
 mod crashes;
@@ -51,6 +52,7 @@ use crate::run::{MIN_FAULTS_PER_RUN, MIN_OPERATIONS_PER_RUN};
 use crate::swarm::SwarmTestConfig;
 use crate::topology::TopologyPlan;
 use crate::trace::Trace;
+pub use balancing::seed_has_balancing;
 use catalog::CatalogLog;
 use clients::Clients;
 pub use event::{LinkSourceMessage, Packet, ProcessId, SimEvent};

@@ -214,7 +214,7 @@ impl SimCluster {
         DriverConfig {
             local_origin: Some(*origin),
             past_shard_seqs_by_node: past_incarnation_replicas.clone(),
-            ..self.randomised_config.driver_config.clone()
+            ..super::balancing::with_short_delays(self.randomised_config.driver_config.clone())
         }
     }
 

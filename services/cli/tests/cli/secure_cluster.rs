@@ -126,6 +126,11 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     for line in ["lag --json", "shard list", "stream list"] {
         assert!(!user.run_ok(&with_cluster_option(line)).is_empty(), "{line}");
     }
+    for (change, paused_regions) in [("pause --dry-run", 0), ("pause", 1), ("unpin", 1), ("resume", 0)] {
+        user.run_ok(&with_cluster_option(&format!("balance {change} --region eu")));
+        let status = user.run_ok(&with_cluster_option("balance status --json"));
+        assert_eq!(status.matches("\"paused\"").count(), paused_regions, "after {change}: {status}");
+    }
     search::assert_finds_and_pages_events(&user, &cluster);
 
     // Missing TLS settings or credentials are reported immediately.

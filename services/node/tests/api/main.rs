@@ -7,6 +7,7 @@ mod access;
 mod add_partitions;
 mod add_region;
 mod audit;
+mod balance;
 mod billing;
 mod bootstrap;
 mod client_failover;

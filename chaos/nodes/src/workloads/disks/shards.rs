@@ -60,6 +60,8 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     ];
     let (contexts, region) =
         (kinds.map(|(name, kind)| (name, context.with_kind(kind))), context.regions()[0]);
+    // The expected losses follow from the replica sets before the outage.
+    operate(context, Progress, "balance pause").await?;
     let (mut writers, mut resumed) = (Vec::new(), Vec::new());
     for (name, context) in &contexts {
         let writer = Writer::create(context, name).await?;

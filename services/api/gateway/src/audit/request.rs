@@ -563,6 +563,7 @@ mod tests {
                 "SetSurvival",
                 "FinalizeUpgrade",
                 "MoveHome",
+                "ConvertStream",
                 "FailOverRegion",
                 "FailBackRegion",
                 "UpdateLink",

@@ -1,5 +1,6 @@
 //! Unit tests of the driver, and a randomised simulation that explores event orders that the unit tests do not cover.
 
+mod balancing;
 mod elections;
 mod leaders;
 mod property;

@@ -29,6 +29,7 @@ pub async fn collect_metrics(admin: &Admin) {
     admin.update_balance_gauges();
     admin.update_gap_metrics();
     update_group_gauges(admin).await;
+    metrics.link_memory_bytes.set(saturating_i64(admin.links().memory().reserved_bytes()));
     set_link_gauges(metrics, &admin.links().statuses());
     for region in admin.catalog().state().regions().filter(|region| region.state == RegionState::Removed) {
         remove_link_gauges(metrics, &SourceLabel { source: region.name.to_string() });

@@ -149,6 +149,7 @@ metrics! {
         link_live: Family<SourceLabel, Gauge>, "1 if the replication link is live. A link relayed through a third region counts as live even \
          while that region waits for a lost region";
         link_relayed: Family<SourceLabel, Gauge>, "1 if events are relayed through a third region";
+        link_memory_bytes: Gauge, "Memory reserved for the events that all of the node's links are receiving, storing or sending, in bytes";
         link_paused: Family<SourceLabel, Gauge>, "1 if an operator has paused the link";
         link_throttled: Family<SourceLabel, Gauge>, "1 if events are waiting because of the link's bandwidth limit";
         link_received_bytes: Family<SourceLabel, Counter>, "Bytes of events received on the link, after compression";

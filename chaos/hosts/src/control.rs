@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// A system call number that Linux does not use.
 pub(crate) const CONTROL_CALL: i64 = 0x4d45;
-const MAX_RESPONSE_BYTES: usize = 64;
+const MAX_RESPONSE_BYTES: usize = 256;
 
 pub type Host = Ipv4Addr;
 
@@ -76,10 +76,23 @@ pub enum Fault {
     RollBackDisk(Host),
 }
 
+/// The resources that a process and its host use. Traffic is counted from the start of the run.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Usage {
+    /// Open connections to other hosts, except the driver's.
+    pub connections: u64,
+    /// Writes to such connections.
+    pub sent_messages: u64,
+    pub sent_bytes: u64,
+    /// Resident anonymous memory. Linux measures it, so it differs between runs of one seed.
+    pub memory_bytes: u64,
+}
+
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     Spawn(Program),
     ExitOf(ProcessId),
+    UsageOf(ProcessId),
     Inject(Fault),
 }
 
@@ -90,6 +103,10 @@ pub fn spawn(program: Program) -> ProcessId {
 /// Returns `None` while the process runs.
 pub fn exit_of(process: ProcessId) -> Option<Exit> {
     call(&Request::ExitOf(process))
+}
+
+pub fn usage_of(process: ProcessId) -> Usage {
+    call(&Request::UsageOf(process))
 }
 
 pub fn inject(fault: Fault) {

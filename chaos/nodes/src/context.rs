@@ -58,7 +58,7 @@ impl Context {
     }
 
     pub fn requested_kind(&self) -> StreamKind {
-        self.kind_override.unwrap_or(self.cluster.plan.workloads[self.index].1)
+        self.kind_override.unwrap_or_else(|| self.cluster.plan.workloads[self.index].1)
     }
 
     /// The first region is the initial home.

@@ -9,7 +9,7 @@ use nix::libc::{EPOLLERR, EPOLLHUP, EPOLLIN, EPOLLOUT, EPOLLRDHUP};
 use rand::RngExt as _;
 
 use super::{Random, round_up};
-use crate::control::{Host, Impairment};
+use crate::control::{Host, Impairment, Usage};
 
 const BASE_LATENCY: Duration = Duration::from_micros(200);
 const MIN_RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
@@ -47,6 +47,8 @@ struct Socket {
     in_flight: VecDeque<(Duration, Segment)>,
     unread_by_peer: usize,
     received: VecDeque<u8>,
+    write_count: u64,
+    written_bytes: u64,
     has_sent_fin: bool,
     has_received_fin: bool,
 }
@@ -80,6 +82,8 @@ impl Network {
             in_flight: VecDeque::new(),
             unread_by_peer: 0,
             received: VecDeque::new(),
+            write_count: 0,
+            written_bytes: 0,
             has_sent_fin: false,
             has_received_fin: false,
         });
@@ -149,6 +153,8 @@ impl Network {
         }
         let length = bytes.len().min(WINDOW_BYTES - socket.unread_by_peer);
         socket.unread_by_peer += length;
+        socket.write_count += 1;
+        socket.written_bytes += length as u64;
         self.transmit(id, Segment::Data(bytes[..length].to_vec()), now);
         Ok(length)
     }
@@ -208,6 +214,19 @@ impl Network {
                     | events_if(socket.unread_by_peer < WINDOW_BYTES, EPOLLOUT)
             }
         }
+    }
+
+    /// Returns the traffic from `host` to other hosts, except `ignored`.
+    pub fn usage_of(&self, host: Host, ignored: Host) -> Usage {
+        let mut usage = Usage::default();
+        for socket in self.sockets.iter().filter(|socket| *socket.address.ip() == host) {
+            if socket.peer.is_some_and(|peer| ![host, ignored].contains(self.address(peer).ip())) {
+                usage.connections += u64::from(socket.state == State::Open);
+                usage.sent_messages += socket.write_count;
+                usage.sent_bytes += socket.written_bytes;
+            }
+        }
+        usage
     }
 
     pub fn impair(&mut self, impairment: Impairment, until: Duration) {

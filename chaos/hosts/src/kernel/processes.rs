@@ -12,7 +12,7 @@ use super::scheduler::{ThreadId, WaitQueue};
 use super::tracee::{Registers, Tracee};
 use super::{Kernel, START, vdso};
 use crate::Error;
-use crate::control::{Exit, Fault, Host, ProcessId, Program};
+use crate::control::{Exit, Fault, Host, ProcessId, Program, Usage};
 
 /// A correct wall clock starts at 2030-01-15T00:00:00Z, so that the time of day in a log is the simulated time.
 const BOOT_TIME: Duration = Duration::from_secs(1_894_665_600 - START.as_secs());
@@ -63,6 +63,17 @@ impl Kernel {
     fn threads_of(&self, process: ProcessId) -> Vec<(ThreadId, Tracee)> {
         let threads = self.threads.iter().filter(|(_, thread)| thread.process == process);
         threads.map(|(&id, thread)| (id, thread.tracee)).collect()
+    }
+
+    pub fn usage_of(&self, process: ProcessId) -> io::Result<Usage> {
+        let usage =
+            self.network.usage_of(self.processes[process.0].program.host, self.simulation.driver.host);
+        let Some(&(_, tracee)) = self.threads_of(process).first() else { return Ok(usage) };
+        let status = std::fs::read_to_string(tracee.proc_path("status"))?;
+        let kib = status
+            .lines()
+            .find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB")?.trim().parse::<u64>().ok());
+        Ok(Usage { memory_bytes: kib.unwrap_or(0) << 10, ..usage })
     }
 
     pub fn spawn(&mut self, program: Program) -> Result<ProcessId, Error> {

@@ -12,6 +12,7 @@ mod group;
 mod lag;
 mod queue;
 mod regions;
+pub mod resources;
 mod restore;
 mod retention;
 pub mod tiering;

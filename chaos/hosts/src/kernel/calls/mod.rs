@@ -205,6 +205,7 @@ impl Kernel {
         let response = match serde_json::from_slice(&request).map_err(io::Error::from)? {
             Request::Spawn(program) => serde_json::json!(self.spawn(program).map_err(CallError::Fatal)?),
             Request::ExitOf(process) => serde_json::json!(self.processes[process.0].exit),
+            Request::UsageOf(process) => serde_json::json!(self.usage_of(process)?),
             Request::Inject(fault) => serde_json::json!(self.inject(fault)?),
         };
         let response = response.to_string();

@@ -46,6 +46,29 @@ fn advance(catalog: &Catalog, to: &Cursor, purges: bool) -> CatalogChange {
 }
 
 #[test]
+fn index_of_compacted_streams_follows_changes_and_snapshots() {
+    use prost::Message as _;
+
+    let mut catalog = Catalog::default();
+    let genesis = BootstrapCluster { feature_level: 14, ..genesis() };
+    apply(&mut catalog, CatalogChange::BootstrapCluster(genesis)).unwrap();
+    create(&mut catalog, "a");
+    create(&mut catalog, "b");
+    for (change, expected) in
+        [(switch(false), "b"), (switch(true), "ab"), (CatalogChange::DeleteStream(STREAM), "b")]
+    {
+        apply(&mut catalog, change).unwrap();
+        let names: String = catalog.compacted_or_tiered_streams().map(|row| row.name.as_str()).collect();
+        assert_eq!(names, expected);
+        let snapshot = catalog.to_bytes();
+        let message = v1::CatalogState::decode(&snapshot[..]).unwrap();
+        assert_eq!(message.streams.len(), catalog.streams().count());
+        assert_eq!(snapshot, message.encode_to_vec());
+        assert_eq!(Catalog::from_bytes(&snapshot).unwrap().streams, catalog.streams);
+    }
+}
+
+#[test]
 fn streams_from_before_level_14_must_opt_in() {
     let mut catalog = Catalog::default();
     let genesis = BootstrapCluster { feature_level: 13, ..genesis() };

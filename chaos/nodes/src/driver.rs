@@ -12,7 +12,7 @@ use crate::plan::tiering::WARM_UP_MS;
 use crate::plan::{FAULT_PERIOD_MS, Plan};
 use crate::report::{Failure, Report};
 use crate::violation::Violation;
-use crate::{bucket_server, rounds, steps, workloads};
+use crate::{balancing, bucket_server, rounds, steps, workloads};
 
 #[tokio::main(flavor = "current_thread")]
 pub async fn run(plan: Plan, log_level: &str) -> Report {
@@ -37,6 +37,9 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     if cluster.plan.authentication {
         cluster.create_tenants().await?;
     }
+    if cluster.plan.balancing {
+        Box::pin(balancing::unbalance(cluster)).await?;
+    }
     if cluster.plan.survives {
         Box::pin(rounds::prepare(cluster)).await?;
     }
@@ -45,6 +48,9 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
         let steps = async {
             if cluster.plan.tiering.is_some() {
                 sleep(Duration::from_millis(WARM_UP_MS)).await;
+            }
+            if cluster.plan.balancing {
+                Box::pin(balancing::wait_for_first_move(cluster)).await;
             }
             if let Some(options) = &cluster.plan.zones {
                 let context = Context::new(Rc::clone(cluster), 0);
@@ -66,6 +72,9 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     };
     let workloads = try_join_all((0..cluster.plan.workloads.len()).map(|index| run_workload(cluster, index)));
     tokio::try_join!(steps, workloads)?;
+    if cluster.plan.balancing {
+        Box::pin(balancing::check(cluster)).await?;
+    }
     let context = &Context::new(Rc::clone(cluster), 0);
     Box::pin(workloads::tiering::run(context)).await?;
     Box::pin(workloads::disks::run(context)).await

@@ -1,5 +1,6 @@
 //! Simulates clusters of unmodified `meridian` processes. See docs/internals/simulation.md.
 
+mod balancing;
 mod bucket_server;
 mod buckets;
 mod cluster;

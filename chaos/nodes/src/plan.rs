@@ -49,6 +49,9 @@ pub struct Plan {
     /// Whether the tenants have `--survive region`. The steps then run in rounds, and can name roles instead of regions.
     #[serde(default)]
     pub survives: bool,
+    /// Whether the faults begin while the first region balances itself.
+    #[serde(default)]
+    pub balancing: bool,
     /// The tenants' `--prefer-regions`.
     #[serde(default)]
     pub preferred_regions: Vec<String>,
@@ -234,6 +237,7 @@ impl Plan {
             lagging_shard: false,
             majority_lease: false,
             survives: false,
+            balancing: false,
             preferred_regions: Vec::new(),
             storage: StorageOptions::default(),
             tiering: None,
@@ -276,6 +280,7 @@ impl Plan {
         plan.majority_lease = seed % 5 == 2 && plan.can_survive() && plan.runs(Workload::Queue);
         plan.storage = StorageOptions::pick(&plan);
         plan.tiering = TieringOptions::pick(&plan);
+        crate::balancing::add_to_plan(&mut plan);
         // These come last and use no random choice, so that they do not change the rest of the plan. Mutants need
         // the plans with one workload.
         if plan.workloads.len() > 1 && plan.runs(Workload::Queue) && plan.can_restrict_regions() {
@@ -512,6 +517,7 @@ impl fmt::Display for Plan {
             (self.lagging_shard, "lagging shard"),
             (self.majority_lease, "majority lease"),
             (self.survives, "survives"),
+            (self.balancing, "balancing"),
         ];
         options
             .into_iter()

@@ -107,6 +107,9 @@ pub enum Invariant {
     ZoneLossIsSurvived,
     /// A healthy region with three zones comes to survive the loss of one without an operator.
     ZonesAreRepaired,
+    /// Five minutes after a change, no node has more than 1.2 times the mean load, and nothing moves any more.
+    LoadIsBalanced,
+    PausedBalancingMovesNothing,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

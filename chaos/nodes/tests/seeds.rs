@@ -151,6 +151,16 @@ fn zones_are_repaired_and_their_loss_is_survived() {
     );
 }
 
+/// Runs in the rotation.
+#[test]
+fn balancing_settles_after_crashes() {
+    next_seed_reaches(
+        "120000",
+        &["balancing", "1 x 4", "PowerLoss"],
+        &["balancing: faults began during moves", "balancing: region settled"],
+    );
+}
+
 #[test]
 fn a_mutant_is_caught() {
     assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));

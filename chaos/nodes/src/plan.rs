@@ -49,12 +49,12 @@ pub struct Plan {
     /// Whether the tenants have `--survive region`. The steps then run in rounds, and can name roles instead of regions.
     #[serde(default)]
     pub survives: bool,
-    /// Whether the faults begin while the first region balances itself.
-    #[serde(default)]
-    pub balancing: bool,
     /// The tenants' `--prefer-regions`.
     #[serde(default)]
     pub preferred_regions: Vec<String>,
+    /// Whether the faults begin while the first region balances itself.
+    #[serde(default)]
+    pub balancing: bool,
     #[serde(default)]
     pub storage: StorageOptions,
     /// Gives each region a bucket, and the workloads' streams a local retention.

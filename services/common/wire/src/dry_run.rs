@@ -58,6 +58,7 @@ pub const DRY_RUN_CHANGES: &[&str] = &[
     v1::RemoveNodeRequest::PATH,
     v1::MoveShardRequest::PATH,
     v1::SetReplicationRequest::PATH,
+    v1::UpdateBalanceRequest::PATH,
     v1::FinalizeUpgradeRequest::PATH,
     v1::SealInvoicesRequest::PATH,
     v1::RedriveRequest::PATH,

@@ -7,11 +7,10 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_protocol::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
-use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::sync_group_request::SyncGroupRequestAssignment;
 use kafka_protocol::messages::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, FetchRequest, GroupId, HeartbeatRequest,
-    JoinGroupRequest, ListOffsetsRequest, OffsetFetchRequest, SyncGroupRequest, consumer_protocol_assignment,
+    JoinGroupRequest, ListOffsetsRequest, SyncGroupRequest, consumer_protocol_assignment,
 };
 use kafka_protocol::protocol::{Encodable, StrBytes};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
@@ -173,19 +172,7 @@ impl<'a> Member<'a> {
 
     /// Returns to the committed offset, once no open transaction can change it.
     pub async fn rewind(&mut self) -> Result<(), Error> {
-        let topic = OffsetFetchRequestTopic::default()
-            .with_name(self.partition.topic_name())
-            .with_partition_indexes(vec![self.partition.index]);
-        let request = OffsetFetchRequest::default()
-            .with_group_id(self.group.clone())
-            .with_topics(Some(vec![topic]))
-            .with_require_stable(true);
-        let target = self.coordinator();
-        let response = self.client.request(target, 7, &request, |response| {
-            let partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
-            first_error(partitions.map(|partition| partition.error_code).chain([response.error_code]))
-        });
-        self.position = response.await?.topics[0].partitions[0].committed_offset.max(0);
+        self.position = self.client.committed_offset(self.group.0.as_str(), &self.partition).await?.max(0);
         Ok(())
     }
 

@@ -2,6 +2,7 @@
 
 mod connection;
 mod consumer;
+mod idempotent;
 mod producer;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::connection::Connection;
 pub use self::consumer::{EARLIEST_TIMESTAMP, Member};
+pub use self::idempotent::IdempotentProducer;
 pub use self::producer::Producer;
 use crate::context::Context;
 

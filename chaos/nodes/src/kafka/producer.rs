@@ -21,7 +21,7 @@ use super::consumer::INSTANCE_ID;
 use super::{Client, Error, Member, Target, TopicPartition, first_error};
 
 /// Shorter than the request timeout, so that the broker's own timeout errors arrive.
-const PRODUCE_TIMEOUT_MS: i32 = 3_000;
+pub(super) const PRODUCE_TIMEOUT_MS: i32 = 3_000;
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Outlasts several failovers.
 const SURVIVING_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);

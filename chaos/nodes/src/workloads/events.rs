@@ -114,7 +114,7 @@ async fn follow(
     }
 }
 
-async fn read_table(writer: &Writer<'_>, region: &str, end: &Cursor) -> Reading {
+pub async fn read_table(writer: &Writer<'_>, region: &str, end: &Cursor) -> Reading {
     let name = format!("the latest-by-key reader in {region}");
     let mut table = Reading { is_latest_by_key: true, ..Reading::new(name) };
     read(writer, region, &mut table, |table| table.has_caught_up && table.has_reached(end)).await;

@@ -219,6 +219,13 @@ impl<'a> Writer<'a> {
         result.ok()
     }
 
+    /// Numbers an event that a Kafka producer is about to send.
+    pub fn register(&self, key: String) -> (usize, Event) {
+        let number = self.sent().len();
+        self.sent.borrow_mut().push(SentEvent { key: key.clone(), ..SentEvent::default() });
+        (number, Event::new(format!("{}{number}", self.value_prefix)).with_key(key))
+    }
+
     pub fn sent(&self) -> Ref<'_, Vec<SentEvent>> {
         self.sent.borrow()
     }

@@ -49,7 +49,9 @@ impl<'a> Deployment<'a> {
     pub async fn create(context: &'a Context, kind: &'static str, options: &str) -> Result<Self, Violation> {
         let writer = Writer::create(context, kind).await?;
         let (name, plan) = (context.name("consumers"), &context.cluster.plan);
-        let is_global = rand::random_bool(0.8) || (plan.survives && !plan.survives_throughout());
+        let is_global = rand::random_bool(0.8)
+            || (plan.survives && !plan.survives_throughout())
+            || plan.adopts_survival();
         let (scope, flag, first_region) = match (is_global, plan.survives) {
             (true, _) => ("global", "--scope global", context.regions()[0]),
             (false, true) => ("unset", "", context.random_region()),

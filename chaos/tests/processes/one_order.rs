@@ -1,6 +1,8 @@
 //! Tests that five readers in three regions receive the same sequence in each partition of an ordered stream or a home
 //! stream, while all regions publish under random faults and moves.
 
+mod conversions;
+
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

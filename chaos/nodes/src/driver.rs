@@ -64,6 +64,7 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
                 join_all(cluster.plan.steps.iter().map(|step| steps::run(cluster, step))).await;
             }
         };
+        let steps = crate::conversions::run_with(cluster, Box::pin(steps));
         let steps = Box::pin(join(steps, bucket_server::run_faults(cluster)));
         tokio::join!(steps, sleep(Duration::from_millis(FAULT_PERIOD_MS)));
         cluster.add_to_timeline("all faults have ended");

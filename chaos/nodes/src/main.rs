@@ -5,6 +5,7 @@ mod bucket_server;
 mod buckets;
 mod cluster;
 mod context;
+mod conversions;
 mod driver;
 mod kafka;
 mod known_failures;

@@ -1,5 +1,6 @@
 //! The plan of one run. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
 
+pub mod conversions;
 pub mod storage;
 mod survival;
 pub mod tiering;
@@ -61,6 +62,8 @@ pub struct Plan {
     pub tiering: Option<TieringOptions>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zones: Option<ZoneOptions>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conversions: Option<conversions::Conversions>,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -79,6 +82,7 @@ pub enum Workload {
     DryRuns,
     ErrorTexts,
     Compaction,
+    Conversion,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -242,6 +246,7 @@ impl Plan {
             storage: StorageOptions::default(),
             tiering: None,
             zones: None,
+            conversions: None,
             mutant: None,
         };
         if let Some(zoned) = ZoneOptions::pick_plan(&plan) {
@@ -266,6 +271,9 @@ impl Plan {
             && plan.shards_per_region > 1
             && plan.steps.iter().any(|step| step.action.is_failover())
             && random.random_bool(0.8);
+        if plan.is_converting_seed() {
+            return plan.with_conversions(random);
+        }
         if seed % 5 >= 3 && plan.can_survive() {
             plan.add_survival(random);
         }
@@ -453,6 +461,7 @@ impl Plan {
         if self.workloads.iter().filter(|(workload, _)| *workload == Workload::Compaction).count() > 1 {
             return Err("the Compaction workload runs at most once".into());
         }
+        self.validate_conversions()?;
         self.validate_survival()?;
         self.storage.validate(self)?;
         self.zones.iter().try_for_each(|options| options.validate(self))?;
@@ -526,6 +535,7 @@ impl fmt::Display for Plan {
             .try_for_each(|(_, option)| write!(f, ", {option}"))?;
         self.tiering.iter().try_for_each(|options| write!(f, ", {options}"))?;
         self.zones.iter().try_for_each(|options| write!(f, ", {options}"))?;
+        self.conversions.iter().try_for_each(|conversions| write!(f, ", {conversions}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }

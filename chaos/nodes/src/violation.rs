@@ -51,7 +51,9 @@ pub enum Invariant {
     /// After the faults, no region serves a batch that precedes a confirmed trim, or that retention has deleted.
     TrimmedEventsStayDeleted,
     ExpiredEventsAreDeleted,
-    /// Log compaction changes neither an event's position nor its Kafka offset.
+    /// A conversion fails no publisher and no Kafka consumer in the home, and Kafka groups continue at the same event.
+    ConversionsAreTransparent,
+    /// Log compaction changes neither an event's position nor its Kafka offset. Nor does a conversion, in the first home.
     EventsKeepTheirOffsets,
     /// A compacted stream has each key's latest acknowledged value. An aborted event supersedes nothing.
     LatestValuesSurvive,

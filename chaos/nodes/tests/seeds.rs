@@ -161,6 +161,30 @@ fn balancing_settles_after_crashes() {
     );
 }
 
+/// The tests whose names start with `conversions_` run in the rotation.
+#[test]
+fn conversions_between_kinds_survive_a_crash_after_each_step() {
+    let crashes = ["begun", "fenced", "mirrored", "prepared", "ended"]
+        .map(|step| ["Home", "Ordered"].map(|kind| format!("conversion: to {kind} crashed once {step}")));
+    let mut counters: Vec<&str> = crashes.iter().flatten().map(String::as_str).collect();
+    counters.extend(["conversion: Kafka offsets checked", "conversion: refused during a transaction"]);
+    next_seed_reaches("700000", &["3 x 1", "11 conversions"], &counters);
+}
+
+#[test]
+fn conversions_let_a_busy_tenant_survive_a_region() {
+    next_seed_reaches(
+        "700000",
+        &["3 x 1", "first to Survival", "Group", "Queue"],
+        &[
+            "conversion: to Survival finished",
+            "conversion: Kafka offsets checked",
+            "group: lag checked",
+            "queue: lag checked",
+        ],
+    );
+}
+
 #[test]
 fn a_mutant_is_caught() {
     assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));

@@ -34,6 +34,10 @@ pub async fn run(plan: Plan, log_level: &str) -> Report {
 
 async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     cluster.add_witness().await?;
+    if cluster.plan.workloads.is_empty() {
+        let context = Context::new(Rc::clone(cluster), 0).with_kind(crate::plan::StreamKind::Regional);
+        return Box::pin(workloads::resources::measure(&context)).await;
+    }
     if cluster.plan.authentication {
         cluster.create_tenants().await?;
     }
@@ -78,7 +82,8 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     }
     let context = &Context::new(Rc::clone(cluster), 0);
     Box::pin(workloads::tiering::run(context)).await?;
-    Box::pin(workloads::disks::run(context)).await
+    Box::pin(workloads::disks::run(context)).await?;
+    Box::pin(workloads::resources::check_link_memory(context)).await
 }
 
 /// Fails only if the workload gives up early, because the others may then be waiting for it.

@@ -51,6 +51,13 @@ enum Command {
     },
     /// Enables each deliberate bug in turn, and runs seeds until a checker reports it. Needs a development build of the server.
     Mutants(mutants::Hunt),
+    /// Measures the messages, connections and memory of each node in an idle cluster.
+    Size {
+        #[command(flatten)]
+        size: workloads::resources::ClusterSize,
+        #[command(flatten)]
+        options: Options,
+    },
     /// Runs inside the simulation.
     #[command(hide = true)]
     Drive { log_level: String },
@@ -100,6 +107,7 @@ fn execute(command: Command) -> Result<bool, Error> {
         Command::Run(search) => return search.run(),
         Command::Mutants(hunt) => return hunt.run(),
         Command::Replay { plan, options } => Run::simulate(load_plan(&plan)?, &options)?,
+        Command::Size { size, options } => Run::simulate(size.plan(), &options)?,
         Command::Shrink { plan } => shrink(load_plan(&plan)?)?,
         Command::Drive { log_level } => {
             write_json(REPORT_FILE, &driver::run(load_plan(PLAN_FILE)?, &log_level))?;

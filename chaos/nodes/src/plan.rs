@@ -18,7 +18,7 @@ use self::tiering::TieringOptions;
 use self::zones::ZoneOptions;
 
 pub const WITNESS_REGION: &str = "witness";
-pub const REGION_NAMES: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
+pub const REGION_NAMES: [&str; 10] = ["us", "eu", "ap", "sa", "af", "au", "ca", "in", "jp", "uk"];
 /// Steps start within this time, unless they run in rounds. Workloads run for at least as long.
 pub const FAULT_PERIOD_MS: u64 = 15_000;
 /// Lower seeds do not run [`Workload::Compaction`], because tests depend on their plans.
@@ -64,6 +64,7 @@ pub struct Plan {
     pub zones: Option<ZoneOptions>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conversions: Option<conversions::Conversions>,
+    /// A plan without workloads measures the idle cluster.
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -432,13 +433,17 @@ impl Plan {
     pub fn validate(&self) -> Result<(), String> {
         let longest_ms = self.steps.iter().map(|step| step.at_ms.saturating_add(step.for_ms)).max();
         for (field, value, range) in [
-            ("regions", self.regions as u64, 1..=5),
-            ("nodes_per_region", self.nodes_per_region as u64, 1..=6),
+            ("regions", self.regions as u64, 1..=10),
+            ("nodes_per_region", self.nodes_per_region as u64, 1..=9),
             ("shards_per_region", self.shards_per_region.into(), 1..=64),
             ("min_regions", self.min_regions as u64, 1..=self.regions as u64),
             ("round_trip_ms", self.round_trip_ms, 0..=2_000),
             ("resolution_ms", self.resolution_ms, 0..=50),
-            ("the number of workloads", self.workloads.len() as u64, 1..=16),
+            (
+                "the number of workloads",
+                self.workloads.len() as u64,
+                u64::from(self.authentication || !self.steps.is_empty())..=16,
+            ),
             ("a step's at_ms plus for_ms", longest_ms.unwrap_or(0), 0..=300_000),
         ] {
             if !range.contains(&value) {

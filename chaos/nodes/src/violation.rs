@@ -112,6 +112,8 @@ pub enum Invariant {
     /// Five minutes after a change, no node has more than 1.2 times the mean load, and nothing moves any more.
     LoadIsBalanced,
     PausedBalancingMovesNothing,
+    /// Whatever the faults, idle links hold none of the memory that all of a node's links share.
+    LinksFreeTheirMemory,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

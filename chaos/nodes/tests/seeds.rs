@@ -42,6 +42,15 @@ fn two_processes_give_the_same_trace() {
 }
 
 #[test]
+fn size_reports_the_usage_of_each_node() {
+    let report = simulator(&["size", "--regions", "2", "--nodes", "1", "--shards", "1"], 0);
+    for (name, range) in [("messages/s", 2..200_u64), ("connections", 3..20), ("MiB of memory", 5..500)] {
+        let (_, figures) = report.split_once(&format!("{name} per node: mean ")).expect(&report);
+        assert!(range.contains(&figures.split_once(',').unwrap().0.parse::<u64>().unwrap()), "{report}");
+    }
+}
+
+#[test]
 fn bank_and_queue_run_through_a_failover() {
     first_seed_reaches(
         &["3 x 1", "authentication", "Bank on Home", "Queue", "DryRuns", "Kill us", "ForcedFailover us"],
@@ -56,6 +65,7 @@ fn bank_and_queue_run_through_a_failover() {
             "dry runs: success predicted",
             "error texts: absent from the excluded region",
             "error texts: read in the stream's regions",
+            "links: memory freed",
             "queue: dead letter read",
             "queue: lag checked",
             "recovery: home moved",

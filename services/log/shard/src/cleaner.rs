@@ -324,7 +324,9 @@ impl VolumeCleaner {
         let mut live_bytes: u64 = 0;
         let (mut new_starts, mut evictions) = (Vec::new(), Vec::new());
         let (mut current_stream, mut stream_retention) = (None, None);
-        for (lane, state) in self.reader.index().all_lanes()? {
+        let reader = self.reader.clone();
+        for row in reader.index().iter_lanes() {
+            let (lane, state) = row?;
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
             if state.start_offset == state.end_offset {
                 continue;

@@ -92,7 +92,9 @@ fn duration_to_millis(duration: Duration) -> u64 {
 /// Returns when the newest stored event was received. The cleaner's first run compares the clock with this time to
 /// detect a clock jump, because no earlier run has recorded a time.
 fn newest_event_time(index: &Index) -> Result<Option<Timestamp>, IndexError> {
-    Ok(index.all_lanes()?.into_iter().map(|(_, state)| state.last_hlc.time()).max())
+    index
+        .iter_lanes()
+        .try_fold(None, |newest: Option<Timestamp>, row| Ok(newest.max(Some(row?.1.last_hlc.time()))))
 }
 
 /// Reads a value that the retention clock stored in the index earlier, possibly before a restart.

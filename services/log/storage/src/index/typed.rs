@@ -364,6 +364,32 @@ impl Index {
         self.lanes_in_key_range(&KeyRange::all())
     }
 
+    /// Like [`Self::all_lanes`], but in constant memory. The lanes are not all read at the same instant.
+    pub fn iter_lanes(&self) -> impl Iterator<Item = Result<(Lane, LaneState), IndexError>> {
+        // The first pages are small, so that every test with a few lanes crosses a page boundary.
+        let (mut remaining, mut page_len) = (Some(KeyRange::all()), 1_usize);
+        let pages = std::iter::from_fn(move || {
+            page_len = (page_len * 4).min(4096);
+            let page = self.scan_rows::<LaneRow, _>(
+                &remaining.take()?,
+                ScanDirection::Forward,
+                page_len,
+                keys::parse_lane_key,
+            );
+            let rows = match page {
+                Ok(rows) => rows,
+                Err(error) => return Some(vec![Err(error)]),
+            };
+            remaining = rows.get(page_len - 1).map(|(last, _)| {
+                let mut start_key = keys::lane_key(*last).to_vec();
+                start_key.push(0);
+                KeyRange { start_key, end_key: None }
+            });
+            Some(rows.into_iter().map(|(lane, row)| Ok((lane, row.into_state(lane)))).collect())
+        });
+        pages.flatten()
+    }
+
     /// Returns the tracker of recently changed lanes.
     pub fn lane_changes(&self) -> &LaneChanges {
         &self.lane_changes

@@ -222,6 +222,7 @@ impl Workload {
             }
         }
         lanes.sort_by_key(|(lane, _)| *lane);
+        assert_eq!(index.iter_lanes().collect::<Result<Vec<_>, _>>().expect("lanes"), lanes, "seed {seed}");
         assert_eq!(index.all_lanes().expect("lanes"), lanes, "seed {seed}");
         for stream in (1..=STREAM_COUNT).map(StreamId) {
             let stream_lanes: Vec<_> =

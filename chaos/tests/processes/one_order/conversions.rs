@@ -44,7 +44,7 @@ fn stream_and_tenant_are_converted_under_load() {
     let run = |line: &str| cluster.run_cli(&line.split(' ').collect::<Vec<_>>());
     let adopt = "tenant update default --survive region --home eu --convert-streams --yes";
     let _ = run(&format!("{adopt} --prefer-regions mars")).assert_failed_with(&["mars"]);
-    let preview = run(&format!("{adopt} --dry-run")).assert_success().stdout;
+    let preview = String::from_utf8(run(&format!("{adopt} --dry-run")).assert_success().stdout).unwrap();
     assert_eq!(preview.matches("keep the Kafka offsets of eu").count(), 2, "{preview}");
     for (line, is_ordered) in [
         ("stream convert orders --to home --home eu --yes", false),

@@ -205,7 +205,8 @@ impl ShardHost {
         };
 
         let mut lanes: HashMap<ShardId, ShardLanesSummary> = HashMap::new();
-        for (lane, state) in host.shared.index.all_lanes()? {
+        for row in host.shared.index.iter_lanes() {
+            let (lane, state) = row?;
             lanes.entry(state.shard).or_default().add(lane, &state);
         }
         let local_shards = (0..config.shard_count)
@@ -459,6 +460,13 @@ impl ShardHost {
     /// Returns the total size of the volume.
     pub fn stored_bytes(&self) -> u64 {
         self.shared.volume.stored_bytes()
+    }
+
+    /// Iterates over this node's lanes in constant memory. Blocks on the index.
+    pub fn lane_states(
+        &self,
+    ) -> impl Iterator<Item = Result<meridian_storage::index::LaneState, IndexError>> {
+        self.shared.index.iter_lanes().map(|row| row.map(|(_, state)| state))
     }
 
     /// Returns how much the volume can grow without using the reserved disk space.

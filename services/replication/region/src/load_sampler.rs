@@ -36,7 +36,8 @@ impl ShardSizes {
             .map(|shard| (shard.id, (0, shard.progress().totals.payload_bytes)))
             .collect();
         let mut interval = MIN_SIZE_SCAN_INTERVAL;
-        for (_, lane) in host.reader().all_lanes().ok()? {
+        for lane in host.lane_states() {
+            let lane = lane.ok()?;
             bytes.entry(lane.shard).or_default().0 += lane.total_bytes.saturating_sub(lane.dropped_bytes);
             interval += SIZE_SCAN_INTERVAL_PER_LANE;
         }

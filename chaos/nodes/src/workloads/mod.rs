@@ -4,6 +4,7 @@ mod at_risk;
 mod backup;
 mod bank;
 mod compaction;
+mod conversion;
 pub mod disks;
 mod dry_runs;
 mod error_texts;
@@ -33,6 +34,7 @@ pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>
         Workload::Backup => Box::pin(backup::run(context)).await,
         Workload::Regions => Box::pin(regions::run(context)).await,
         Workload::Compaction => Box::pin(compaction::run(context)).await,
+        Workload::Conversion => Box::pin(conversion::run(context)).await,
         Workload::DryRuns => Box::pin(dry_runs::run(context)).await,
         Workload::ErrorTexts => {
             Box::pin(at_risk::with_sole_copy_check(context, Box::pin(error_texts::run(context)))).await

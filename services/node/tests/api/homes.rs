@@ -76,12 +76,12 @@ impl Regions {
     }
 }
 
-async fn get_stream(node: &TestNode) -> Option<v1::Stream> {
+pub async fn get_stream(node: &TestNode) -> Option<v1::Stream> {
     let request = v1::GetStreamRequest { stream: Some(stream_ref(STREAM)) };
     node.streams().get_stream(request).await.ok()?.into_inner().stream
 }
 
-fn client(node: &TestNode) -> Client {
+pub fn client(node: &TestNode) -> Client {
     Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default()).unwrap()
 }
 
@@ -89,13 +89,13 @@ fn text(value: Option<&[u8]>) -> String {
     String::from_utf8(value.unwrap().to_vec()).unwrap()
 }
 
-async fn subscribe(node: &TestNode, from: From) -> SubscriptionReader {
+pub async fn subscribe(node: &TestNode, from: From) -> SubscriptionReader {
     SubscriptionReader::open(node, STREAM, from, AMPLE_CREDIT_BYTES).await
 }
 
 /// Reads `count` events, and returns the values of each partition that had any. A late event reads "VALUE late from
 /// REGION".
-async fn read(reader: &mut SubscriptionReader, count: usize) -> Vec<Vec<String>> {
+pub async fn read(reader: &mut SubscriptionReader, count: usize) -> Vec<Vec<String>> {
     let mut values: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     while values.values().map(Vec::len).sum::<usize>() < count {
         let batch = match reader.next().await.unwrap() {
@@ -131,7 +131,7 @@ fn suggested_cursor(error: &ApiError) -> Cursor {
     error.metadata["cursor"].parse().unwrap()
 }
 
-fn origin_and_offset(position: &v1::Position) -> (Origin, u64) {
+pub fn origin_and_offset(position: &v1::Position) -> (Origin, u64) {
     (meridian_wire::parse_origin(position.lane.unwrap().origin.as_ref()).unwrap(), position.offset)
 }
 
@@ -290,13 +290,13 @@ async fn partitions_added_between_moves_have_one_order() {
     regions.assert_order(expected).await;
 }
 
-async fn next_group_value(member: &mut GroupConsumer) -> String {
+pub async fn next_group_value(member: &mut GroupConsumer) -> String {
     let event = timeout(TEST_TIMEOUT, member.next()).await.unwrap().unwrap().unwrap();
     text(event.value.as_deref())
 }
 
 /// Receives and completes `count` jobs of the queue `workers`, and returns their values.
-async fn complete_jobs(node: &TestNode, count: usize) -> BTreeSet<String> {
+pub async fn complete_jobs(node: &TestNode, count: usize) -> BTreeSet<String> {
     let (mut queues, mut values) = (QueueServiceClient::new(node.channel.clone()), BTreeSet::new());
     while values.len() < count {
         let (stream, group) = (Some(stream_ref(STREAM)), "workers".to_owned());

@@ -8,6 +8,8 @@ mod audit;
 mod billing;
 #[path = "compaction_tests.rs"]
 mod compaction_tests;
+#[path = "conversions_tests.rs"]
+mod conversions_tests;
 #[path = "deletions_tests.rs"]
 mod deletions;
 #[path = "domains_tests.rs"]

@@ -3,6 +3,7 @@
 package meridian
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -54,6 +55,7 @@ type Client struct {
 	dialOptions    []grpc.DialOption
 	isLazy         bool
 	bootstrapPin   bootstrapPin
+	zone           zoneLocator
 	// Nil unless WithPropagator was used.
 	propagator *headerPropagator
 
@@ -100,6 +102,7 @@ func Connect(ctx context.Context, settings Settings, options ...Option) (*Client
 		return nil, err
 	}
 	client := &Client{nodes: newNodes(resolved.endpoints), unusedContext: resolved.unusedContext, retryTimeout: defaultRetryTimeout, tenant: resolved.tenant}
+	client.zone.name = cmp.Or(settings.Zone, os.Getenv(zoneEnv))
 	if client.key, err = newAPIKey(resolved.credentials); err != nil {
 		return nil, err
 	}

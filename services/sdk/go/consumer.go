@@ -192,6 +192,9 @@ func (c *Consumer) Events(ctx context.Context) iter.Seq2[ConsumedEvent, error] {
 			if subscription.hasResponse {
 				failingSince, wait = time.Time{}, backoff{}
 			}
+			if errors.Is(err, errZoneNodeFound) {
+				continue
+			}
 			if failingSince.IsZero() {
 				failingSince = now
 			}
@@ -225,6 +228,7 @@ func (c *Consumer) Events(ctx context.Context) iter.Seq2[ConsumedEvent, error] {
 				yield(ConsumedEvent{}, last)
 				return
 			}
+			c.client.zone.recordFailure(subscription.node, last)
 			sleep(ctx, min(pause, max(c.options.Timeout-failingFor, time.Millisecond)))
 		}
 	}
@@ -291,7 +295,7 @@ type subscription struct {
 
 func (s *subscription) run(ctx context.Context) error {
 	c := s.consumer
-	s.node, s.sentKey = c.client.nodes.pick(), c.client.key.current()
+	s.node, s.sentKey = c.client.pickReadNode(ctx), c.client.key.current()
 	if c.stream == nil {
 		stream, err := c.client.Stream(ctx, c.name)
 		if err != nil {
@@ -348,6 +352,10 @@ func (s *subscription) run(ctx context.Context) error {
 		}
 		if s.isStopped {
 			return nil
+		}
+		// A latest-by-key subscription stays where it is, because another node would repeat its scan.
+		if !s.node.isZoneNode && !c.options.LatestByKey && c.client.zoneNode() != nil {
+			return errZoneNodeFound
 		}
 		if s.consumedCredit >= uint64(c.options.CreditBytes+3)/4 {
 			credit := &meridianv1.Credit{Bytes: s.consumedCredit}

@@ -36,6 +36,8 @@ type node struct {
 	id uint32
 	// True if the node was discovered rather than configured.
 	isDiscovered bool
+	// True if the node belongs to the zoneLocator instead of the node list.
+	isZoneNode   bool
 	backoffUntil time.Time
 	failures     int
 	// Time of the first interruption since the last success.
@@ -140,7 +142,7 @@ func (n *nodes) recordSuccess(target *node) bool {
 	defer n.mu.Unlock()
 	target.backoffUntil, target.failures, target.trustErr, target.interruptedAt = time.Time{}, 0, nil, time.Time{}
 	n.hasConnected = true
-	return !n.discoveredRegions[target.region]
+	return !target.isZoneNode && !n.discoveredRegions[target.region]
 }
 
 // recordFailure backs off from a node, or moves on to the next one, depending on the error.

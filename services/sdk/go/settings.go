@@ -42,6 +42,9 @@ type Settings struct {
 	// CertFile and KeyFile are the paths of the client certificate and its private key, for mutual TLS (mTLS).
 	CertFile string
 	KeyFile  string
+	// Zone is the client's availability zone. Consumers and group members read from a node in it, or from any node while none is
+	// reachable. It defaults to MERIDIAN_ZONE.
+	Zone string
 }
 
 // endpoint is the address of a node's client listener.

@@ -200,6 +200,62 @@ func (Link_Control) EnumDescriptor() ([]byte, []int) {
 	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{7, 1}
 }
 
+// The verdict.
+type ZoneSurvival_State int32
+
+const (
+	ZoneSurvival_STATE_UNSPECIFIED ZoneSurvival_State = 0
+	// No node of the region has a zone.
+	ZoneSurvival_STATE_NO_ZONES ZoneSurvival_State = 1
+	// Every shard, the placement group and the catalog keep a majority without any one zone.
+	ZoneSurvival_STATE_SURVIVES ZoneSurvival_State = 2
+	// The loss of a zone could interrupt the region. See `reasons`.
+	ZoneSurvival_STATE_AT_RISK ZoneSurvival_State = 3
+)
+
+// Enum value maps for ZoneSurvival_State.
+var (
+	ZoneSurvival_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "STATE_NO_ZONES",
+		2: "STATE_SURVIVES",
+		3: "STATE_AT_RISK",
+	}
+	ZoneSurvival_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"STATE_NO_ZONES":    1,
+		"STATE_SURVIVES":    2,
+		"STATE_AT_RISK":     3,
+	}
+)
+
+func (x ZoneSurvival_State) Enum() *ZoneSurvival_State {
+	p := new(ZoneSurvival_State)
+	*p = x
+	return p
+}
+
+func (x ZoneSurvival_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ZoneSurvival_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_cluster_proto_enumTypes[3].Descriptor()
+}
+
+func (ZoneSurvival_State) Type() protoreflect.EnumType {
+	return &file_meridian_v1_cluster_proto_enumTypes[3]
+}
+
+func (x ZoneSurvival_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ZoneSurvival_State.Descriptor instead.
+func (ZoneSurvival_State) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{17, 0}
+}
+
 // State of a link.
 type WorldLink_State int32
 
@@ -256,11 +312,11 @@ func (x WorldLink_State) String() string {
 }
 
 func (WorldLink_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_cluster_proto_enumTypes[3].Descriptor()
+	return file_meridian_v1_cluster_proto_enumTypes[4].Descriptor()
 }
 
 func (WorldLink_State) Type() protoreflect.EnumType {
-	return &file_meridian_v1_cluster_proto_enumTypes[3]
+	return &file_meridian_v1_cluster_proto_enumTypes[4]
 }
 
 func (x WorldLink_State) Number() protoreflect.EnumNumber {
@@ -269,7 +325,7 @@ func (x WorldLink_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WorldLink_State.Descriptor instead.
 func (WorldLink_State) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{20, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{21, 0}
 }
 
 // Role of the responding node's replica.
@@ -314,11 +370,11 @@ func (x Shard_Role) String() string {
 }
 
 func (Shard_Role) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_cluster_proto_enumTypes[4].Descriptor()
+	return file_meridian_v1_cluster_proto_enumTypes[5].Descriptor()
 }
 
 func (Shard_Role) Type() protoreflect.EnumType {
-	return &file_meridian_v1_cluster_proto_enumTypes[4]
+	return &file_meridian_v1_cluster_proto_enumTypes[5]
 }
 
 func (x Shard_Role) Number() protoreflect.EnumNumber {
@@ -327,7 +383,7 @@ func (x Shard_Role) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Shard_Role.Descriptor instead.
 func (Shard_Role) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50, 0}
 }
 
 // The current step.
@@ -387,11 +443,11 @@ func (x MirrorRepair_Phase) String() string {
 }
 
 func (MirrorRepair_Phase) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_cluster_proto_enumTypes[5].Descriptor()
+	return file_meridian_v1_cluster_proto_enumTypes[6].Descriptor()
 }
 
 func (MirrorRepair_Phase) Type() protoreflect.EnumType {
-	return &file_meridian_v1_cluster_proto_enumTypes[5]
+	return &file_meridian_v1_cluster_proto_enumTypes[6]
 }
 
 func (x MirrorRepair_Phase) Number() protoreflect.EnumNumber {
@@ -400,7 +456,66 @@ func (x MirrorRepair_Phase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use MirrorRepair_Phase.Descriptor instead.
 func (MirrorRepair_Phase) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61, 0}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62, 0}
+}
+
+// The state of automatic balancing.
+type GetBalanceResponse_State int32
+
+const (
+	GetBalanceResponse_STATE_UNSPECIFIED GetBalanceResponse_State = 0
+	// No permitted move would improve the balance enough.
+	GetBalanceResponse_STATE_BALANCED GetBalanceResponse_State = 1
+	GetBalanceResponse_STATE_MOVING   GetBalanceResponse_State = 2
+	// See `wait_reason`.
+	GetBalanceResponse_STATE_WAITING GetBalanceResponse_State = 3
+	// An operator has paused balancing.
+	GetBalanceResponse_STATE_PAUSED GetBalanceResponse_State = 4
+)
+
+// Enum value maps for GetBalanceResponse_State.
+var (
+	GetBalanceResponse_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "STATE_BALANCED",
+		2: "STATE_MOVING",
+		3: "STATE_WAITING",
+		4: "STATE_PAUSED",
+	}
+	GetBalanceResponse_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"STATE_BALANCED":    1,
+		"STATE_MOVING":      2,
+		"STATE_WAITING":     3,
+		"STATE_PAUSED":      4,
+	}
+)
+
+func (x GetBalanceResponse_State) Enum() *GetBalanceResponse_State {
+	p := new(GetBalanceResponse_State)
+	*p = x
+	return p
+}
+
+func (x GetBalanceResponse_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (GetBalanceResponse_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_cluster_proto_enumTypes[7].Descriptor()
+}
+
+func (GetBalanceResponse_State) Type() protoreflect.EnumType {
+	return &file_meridian_v1_cluster_proto_enumTypes[7]
+}
+
+func (x GetBalanceResponse_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use GetBalanceResponse_State.Descriptor instead.
+func (GetBalanceResponse_State) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{72, 0}
 }
 
 // Request message for `GetTopology`.
@@ -771,7 +886,9 @@ type Node struct {
 	// nodes reject its certificate or most nodes are down. Set only in the responding node's own entry.
 	CutOff bool `protobuf:"varint,10,opt,name=cut_off,json=cutOff,proto3" json:"cut_off,omitempty"`
 	// ID of the node that this node was added to replace, or 0.
-	Replaces      uint32 `protobuf:"varint,330,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	Replaces uint32 `protobuf:"varint,330,opt,name=replaces,proto3" json:"replaces,omitempty"`
+	// The node's availability zone (`node.zone`). Empty if it has none, and below feature level 14.
+	Zone          string `protobuf:"bytes,400,opt,name=zone,proto3" json:"zone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -881,6 +998,13 @@ func (x *Node) GetReplaces() uint32 {
 		return x.Replaces
 	}
 	return 0
+}
+
+func (x *Node) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
 }
 
 // Request message for `GetLag`.
@@ -1761,7 +1885,9 @@ type WorldRegion struct {
 	Published *Rate        `protobuf:"bytes,8,opt,name=published,proto3" json:"published,omitempty"`
 	Nodes     []*WorldNode `protobuf:"bytes,9,rep,name=nodes,proto3" json:"nodes,omitempty"`
 	// Recent samples, oldest first.
-	History       []*RegionSample `protobuf:"bytes,10,rep,name=history,proto3" json:"history,omitempty"`
+	History []*RegionSample `protobuf:"bytes,10,rep,name=history,proto3" json:"history,omitempty"`
+	// Unset if the region is unreachable, or runs a release before 0.4.0.
+	ZoneSurvival  *ZoneSurvival `protobuf:"bytes,400,opt,name=zone_survival,json=zoneSurvival,proto3" json:"zone_survival,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1866,6 +1992,94 @@ func (x *WorldRegion) GetHistory() []*RegionSample {
 	return nil
 }
 
+func (x *WorldRegion) GetZoneSurvival() *ZoneSurvival {
+	if x != nil {
+		return x.ZoneSurvival
+	}
+	return nil
+}
+
+// Whether a region would stay writable after losing any one of its zones, given its current replicas and voters.
+type ZoneSurvival struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	State ZoneSurvival_State     `protobuf:"varint,1,opt,name=state,proto3,enum=meridian.v1.ZoneSurvival_State" json:"state,omitempty"`
+	// The zones of the region's nodes, in alphabetical order.
+	Zones []string `protobuf:"bytes,2,rep,name=zones,proto3" json:"zones,omitempty"`
+	// Why the region is at risk, as lower-case phrases for display.
+	Reasons []string `protobuf:"bytes,3,rep,name=reasons,proto3" json:"reasons,omitempty"`
+	// What the operator should do, as a lower-case phrase. Empty unless the region is at risk.
+	Remedy string `protobuf:"bytes,4,opt,name=remedy,proto3" json:"remedy,omitempty"`
+	// Number of shards, including mirrored shards, that would lose their majority with some zone.
+	ShardsAtRisk  uint32 `protobuf:"varint,5,opt,name=shards_at_risk,json=shardsAtRisk,proto3" json:"shards_at_risk,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ZoneSurvival) Reset() {
+	*x = ZoneSurvival{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ZoneSurvival) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ZoneSurvival) ProtoMessage() {}
+
+func (x *ZoneSurvival) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ZoneSurvival.ProtoReflect.Descriptor instead.
+func (*ZoneSurvival) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *ZoneSurvival) GetState() ZoneSurvival_State {
+	if x != nil {
+		return x.State
+	}
+	return ZoneSurvival_STATE_UNSPECIFIED
+}
+
+func (x *ZoneSurvival) GetZones() []string {
+	if x != nil {
+		return x.Zones
+	}
+	return nil
+}
+
+func (x *ZoneSurvival) GetReasons() []string {
+	if x != nil {
+		return x.Reasons
+	}
+	return nil
+}
+
+func (x *ZoneSurvival) GetRemedy() string {
+	if x != nil {
+		return x.Remedy
+	}
+	return ""
+}
+
+func (x *ZoneSurvival) GetShardsAtRisk() uint32 {
+	if x != nil {
+		return x.ShardsAtRisk
+	}
+	return 0
+}
+
 // The status of one node in the cluster overview.
 type WorldNode struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1878,7 +2092,7 @@ type WorldNode struct {
 
 func (x *WorldNode) Reset() {
 	*x = WorldNode{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1890,7 +2104,7 @@ func (x *WorldNode) String() string {
 func (*WorldNode) ProtoMessage() {}
 
 func (x *WorldNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[17]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1903,7 +2117,7 @@ func (x *WorldNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorldNode.ProtoReflect.Descriptor instead.
 func (*WorldNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WorldNode) GetNode() *Node {
@@ -1943,7 +2157,7 @@ type NodeUsage struct {
 
 func (x *NodeUsage) Reset() {
 	*x = NodeUsage{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1955,7 +2169,7 @@ func (x *NodeUsage) String() string {
 func (*NodeUsage) ProtoMessage() {}
 
 func (x *NodeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[18]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1968,7 +2182,7 @@ func (x *NodeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeUsage.ProtoReflect.Descriptor instead.
 func (*NodeUsage) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *NodeUsage) GetVersion() string {
@@ -2034,7 +2248,7 @@ type RegionSample struct {
 
 func (x *RegionSample) Reset() {
 	*x = RegionSample{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2046,7 +2260,7 @@ func (x *RegionSample) String() string {
 func (*RegionSample) ProtoMessage() {}
 
 func (x *RegionSample) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[19]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2059,7 +2273,7 @@ func (x *RegionSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionSample.ProtoReflect.Descriptor instead.
 func (*RegionSample) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RegionSample) GetAtMs() uint64 {
@@ -2111,7 +2325,7 @@ type WorldLink struct {
 
 func (x *WorldLink) Reset() {
 	*x = WorldLink{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2123,7 +2337,7 @@ func (x *WorldLink) String() string {
 func (*WorldLink) ProtoMessage() {}
 
 func (x *WorldLink) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[20]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2136,7 +2350,7 @@ func (x *WorldLink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorldLink.ProtoReflect.Descriptor instead.
 func (*WorldLink) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WorldLink) GetOrigin() string {
@@ -2218,7 +2432,7 @@ type LinkSample struct {
 
 func (x *LinkSample) Reset() {
 	*x = LinkSample{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2230,7 +2444,7 @@ func (x *LinkSample) String() string {
 func (*LinkSample) ProtoMessage() {}
 
 func (x *LinkSample) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[21]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2243,7 +2457,7 @@ func (x *LinkSample) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LinkSample.ProtoReflect.Descriptor instead.
 func (*LinkSample) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *LinkSample) GetAtMs() uint64 {
@@ -2288,7 +2502,7 @@ type GetNodeRequest struct {
 
 func (x *GetNodeRequest) Reset() {
 	*x = GetNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2300,7 +2514,7 @@ func (x *GetNodeRequest) String() string {
 func (*GetNodeRequest) ProtoMessage() {}
 
 func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[22]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2313,7 +2527,7 @@ func (x *GetNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeRequest.ProtoReflect.Descriptor instead.
 func (*GetNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GetNodeRequest) GetMeasure() bool {
@@ -2348,7 +2562,7 @@ type GetNodeResponse struct {
 
 func (x *GetNodeResponse) Reset() {
 	*x = GetNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2360,7 +2574,7 @@ func (x *GetNodeResponse) String() string {
 func (*GetNodeResponse) ProtoMessage() {}
 
 func (x *GetNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[23]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2373,7 +2587,7 @@ func (x *GetNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetNodeResponse.ProtoReflect.Descriptor instead.
 func (*GetNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetNodeResponse) GetNode() *Node {
@@ -2452,7 +2666,7 @@ type NodeCondition struct {
 
 func (x *NodeCondition) Reset() {
 	*x = NodeCondition{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2464,7 +2678,7 @@ func (x *NodeCondition) String() string {
 func (*NodeCondition) ProtoMessage() {}
 
 func (x *NodeCondition) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[24]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2477,7 +2691,7 @@ func (x *NodeCondition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeCondition.ProtoReflect.Descriptor instead.
 func (*NodeCondition) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *NodeCondition) GetAskedAtMs() uint64 {
@@ -2586,7 +2800,7 @@ type ScrubStatus struct {
 
 func (x *ScrubStatus) Reset() {
 	*x = ScrubStatus{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2598,7 +2812,7 @@ func (x *ScrubStatus) String() string {
 func (*ScrubStatus) ProtoMessage() {}
 
 func (x *ScrubStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[25]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2611,7 +2825,7 @@ func (x *ScrubStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ScrubStatus.ProtoReflect.Descriptor instead.
 func (*ScrubStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ScrubStatus) GetCompleted() bool {
@@ -2652,7 +2866,7 @@ type DiskSyncs struct {
 
 func (x *DiskSyncs) Reset() {
 	*x = DiskSyncs{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2664,7 +2878,7 @@ func (x *DiskSyncs) String() string {
 func (*DiskSyncs) ProtoMessage() {}
 
 func (x *DiskSyncs) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[26]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2677,7 +2891,7 @@ func (x *DiskSyncs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskSyncs.ProtoReflect.Descriptor instead.
 func (*DiskSyncs) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DiskSyncs) GetCount() uint64 {
@@ -2725,7 +2939,7 @@ type CertificateEnd struct {
 
 func (x *CertificateEnd) Reset() {
 	*x = CertificateEnd{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2737,7 +2951,7 @@ func (x *CertificateEnd) String() string {
 func (*CertificateEnd) ProtoMessage() {}
 
 func (x *CertificateEnd) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[27]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2750,7 +2964,7 @@ func (x *CertificateEnd) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateEnd.ProtoReflect.Descriptor instead.
 func (*CertificateEnd) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *CertificateEnd) GetListener() string {
@@ -2797,7 +3011,7 @@ type LogLine struct {
 
 func (x *LogLine) Reset() {
 	*x = LogLine{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2809,7 +3023,7 @@ func (x *LogLine) String() string {
 func (*LogLine) ProtoMessage() {}
 
 func (x *LogLine) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[28]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2822,7 +3036,7 @@ func (x *LogLine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogLine.ProtoReflect.Descriptor instead.
 func (*LogLine) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LogLine) GetAtMs() uint64 {
@@ -2866,7 +3080,7 @@ type ListLanesRequest struct {
 
 func (x *ListLanesRequest) Reset() {
 	*x = ListLanesRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2878,7 +3092,7 @@ func (x *ListLanesRequest) String() string {
 func (*ListLanesRequest) ProtoMessage() {}
 
 func (x *ListLanesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[29]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2891,7 +3105,7 @@ func (x *ListLanesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLanesRequest.ProtoReflect.Descriptor instead.
 func (*ListLanesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListLanesRequest) GetStream() *StreamRef {
@@ -2925,7 +3139,7 @@ type ListLanesResponse struct {
 
 func (x *ListLanesResponse) Reset() {
 	*x = ListLanesResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2937,7 +3151,7 @@ func (x *ListLanesResponse) String() string {
 func (*ListLanesResponse) ProtoMessage() {}
 
 func (x *ListLanesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[30]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2950,7 +3164,7 @@ func (x *ListLanesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListLanesResponse.ProtoReflect.Descriptor instead.
 func (*ListLanesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListLanesResponse) GetStreamId() uint64 {
@@ -2998,7 +3212,7 @@ type LaneEnds struct {
 
 func (x *LaneEnds) Reset() {
 	*x = LaneEnds{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3010,7 +3224,7 @@ func (x *LaneEnds) String() string {
 func (*LaneEnds) ProtoMessage() {}
 
 func (x *LaneEnds) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[31]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3023,7 +3237,7 @@ func (x *LaneEnds) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaneEnds.ProtoReflect.Descriptor instead.
 func (*LaneEnds) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *LaneEnds) GetLane() *Lane {
@@ -3079,7 +3293,7 @@ type GetRetentionRequest struct {
 
 func (x *GetRetentionRequest) Reset() {
 	*x = GetRetentionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3091,7 +3305,7 @@ func (x *GetRetentionRequest) String() string {
 func (*GetRetentionRequest) ProtoMessage() {}
 
 func (x *GetRetentionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[32]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3104,7 +3318,7 @@ func (x *GetRetentionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRetentionRequest.ProtoReflect.Descriptor instead.
 func (*GetRetentionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *GetRetentionRequest) GetStream() *StreamRef {
@@ -3198,7 +3412,7 @@ type GetRetentionResponse struct {
 
 func (x *GetRetentionResponse) Reset() {
 	*x = GetRetentionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3210,7 +3424,7 @@ func (x *GetRetentionResponse) String() string {
 func (*GetRetentionResponse) ProtoMessage() {}
 
 func (x *GetRetentionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[33]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3223,7 +3437,7 @@ func (x *GetRetentionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRetentionResponse.ProtoReflect.Descriptor instead.
 func (*GetRetentionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *GetRetentionResponse) GetStreamId() uint64 {
@@ -3312,7 +3526,7 @@ type KeptLane struct {
 
 func (x *KeptLane) Reset() {
 	*x = KeptLane{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3324,7 +3538,7 @@ func (x *KeptLane) String() string {
 func (*KeptLane) ProtoMessage() {}
 
 func (x *KeptLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[34]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3337,7 +3551,7 @@ func (x *KeptLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeptLane.ProtoReflect.Descriptor instead.
 func (*KeptLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *KeptLane) GetLane() *Lane {
@@ -3429,7 +3643,7 @@ type TieredRange struct {
 
 func (x *TieredRange) Reset() {
 	*x = TieredRange{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3441,7 +3655,7 @@ func (x *TieredRange) String() string {
 func (*TieredRange) ProtoMessage() {}
 
 func (x *TieredRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[35]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3454,7 +3668,7 @@ func (x *TieredRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TieredRange.ProtoReflect.Descriptor instead.
 func (*TieredRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *TieredRange) GetFirst() uint64 {
@@ -3515,7 +3729,7 @@ type SkipTransactionsRequest struct {
 
 func (x *SkipTransactionsRequest) Reset() {
 	*x = SkipTransactionsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3527,7 +3741,7 @@ func (x *SkipTransactionsRequest) String() string {
 func (*SkipTransactionsRequest) ProtoMessage() {}
 
 func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[36]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3540,7 +3754,7 @@ func (x *SkipTransactionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsRequest.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SkipTransactionsRequest) GetStream() *StreamRef {
@@ -3584,7 +3798,7 @@ type SkipTransactionsResponse struct {
 
 func (x *SkipTransactionsResponse) Reset() {
 	*x = SkipTransactionsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3596,7 +3810,7 @@ func (x *SkipTransactionsResponse) String() string {
 func (*SkipTransactionsResponse) ProtoMessage() {}
 
 func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[37]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3609,7 +3823,7 @@ func (x *SkipTransactionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SkipTransactionsResponse.ProtoReflect.Descriptor instead.
 func (*SkipTransactionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SkipTransactionsResponse) GetRegion() string {
@@ -3640,7 +3854,7 @@ type ListGapsRequest struct {
 
 func (x *ListGapsRequest) Reset() {
 	*x = ListGapsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3652,7 +3866,7 @@ func (x *ListGapsRequest) String() string {
 func (*ListGapsRequest) ProtoMessage() {}
 
 func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[38]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3665,7 +3879,7 @@ func (x *ListGapsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsRequest.ProtoReflect.Descriptor instead.
 func (*ListGapsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListGapsRequest) GetTenant() string {
@@ -3696,7 +3910,7 @@ type ListGapsResponse struct {
 
 func (x *ListGapsResponse) Reset() {
 	*x = ListGapsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3708,7 +3922,7 @@ func (x *ListGapsResponse) String() string {
 func (*ListGapsResponse) ProtoMessage() {}
 
 func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[39]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3721,7 +3935,7 @@ func (x *ListGapsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGapsResponse.ProtoReflect.Descriptor instead.
 func (*ListGapsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{39}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListGapsResponse) GetRegion() string {
@@ -3779,7 +3993,7 @@ type RegionGap struct {
 
 func (x *RegionGap) Reset() {
 	*x = RegionGap{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3791,7 +4005,7 @@ func (x *RegionGap) String() string {
 func (*RegionGap) ProtoMessage() {}
 
 func (x *RegionGap) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[40]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3804,7 +4018,7 @@ func (x *RegionGap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionGap.ProtoReflect.Descriptor instead.
 func (*RegionGap) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{40}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *RegionGap) GetLane() *Lane {
@@ -3906,7 +4120,7 @@ type DigestLaneRequest struct {
 
 func (x *DigestLaneRequest) Reset() {
 	*x = DigestLaneRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3918,7 +4132,7 @@ func (x *DigestLaneRequest) String() string {
 func (*DigestLaneRequest) ProtoMessage() {}
 
 func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[41]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3931,7 +4145,7 @@ func (x *DigestLaneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneRequest.ProtoReflect.Descriptor instead.
 func (*DigestLaneRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{41}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DigestLaneRequest) GetStream() *StreamRef {
@@ -3984,7 +4198,7 @@ type DigestLaneResponse struct {
 
 func (x *DigestLaneResponse) Reset() {
 	*x = DigestLaneResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3996,7 +4210,7 @@ func (x *DigestLaneResponse) String() string {
 func (*DigestLaneResponse) ProtoMessage() {}
 
 func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[42]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4009,7 +4223,7 @@ func (x *DigestLaneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLaneResponse.ProtoReflect.Descriptor instead.
 func (*DigestLaneResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{42}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *DigestLaneResponse) GetBlake3() []byte {
@@ -4079,7 +4293,7 @@ type LaneRange struct {
 
 func (x *LaneRange) Reset() {
 	*x = LaneRange{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4091,7 +4305,7 @@ func (x *LaneRange) String() string {
 func (*LaneRange) ProtoMessage() {}
 
 func (x *LaneRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[43]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4104,7 +4318,7 @@ func (x *LaneRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LaneRange.ProtoReflect.Descriptor instead.
 func (*LaneRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{43}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LaneRange) GetLane() *Lane {
@@ -4146,7 +4360,7 @@ type DigestLanesRequest struct {
 
 func (x *DigestLanesRequest) Reset() {
 	*x = DigestLanesRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4158,7 +4372,7 @@ func (x *DigestLanesRequest) String() string {
 func (*DigestLanesRequest) ProtoMessage() {}
 
 func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[44]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4171,7 +4385,7 @@ func (x *DigestLanesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesRequest.ProtoReflect.Descriptor instead.
 func (*DigestLanesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{44}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DigestLanesRequest) GetStream() *StreamRef {
@@ -4203,7 +4417,7 @@ type DigestLanesResponse struct {
 
 func (x *DigestLanesResponse) Reset() {
 	*x = DigestLanesResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4215,7 +4429,7 @@ func (x *DigestLanesResponse) String() string {
 func (*DigestLanesResponse) ProtoMessage() {}
 
 func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[45]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4228,7 +4442,7 @@ func (x *DigestLanesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestLanesResponse.ProtoReflect.Descriptor instead.
 func (*DigestLanesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{45}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DigestLanesResponse) GetEvents() uint64 {
@@ -4269,7 +4483,7 @@ type RangeDigest struct {
 
 func (x *RangeDigest) Reset() {
 	*x = RangeDigest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4281,7 +4495,7 @@ func (x *RangeDigest) String() string {
 func (*RangeDigest) ProtoMessage() {}
 
 func (x *RangeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[46]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4294,7 +4508,7 @@ func (x *RangeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeDigest.ProtoReflect.Descriptor instead.
 func (*RangeDigest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{46}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RangeDigest) GetRange() uint32 {
@@ -4375,7 +4589,7 @@ type ListShardsRequest struct {
 
 func (x *ListShardsRequest) Reset() {
 	*x = ListShardsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4387,7 +4601,7 @@ func (x *ListShardsRequest) String() string {
 func (*ListShardsRequest) ProtoMessage() {}
 
 func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[47]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4400,7 +4614,7 @@ func (x *ListShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsRequest.ProtoReflect.Descriptor instead.
 func (*ListShardsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{47}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListShardsRequest) GetDurable() bool {
@@ -4424,7 +4638,7 @@ type ListShardsResponse struct {
 
 func (x *ListShardsResponse) Reset() {
 	*x = ListShardsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4436,7 +4650,7 @@ func (x *ListShardsResponse) String() string {
 func (*ListShardsResponse) ProtoMessage() {}
 
 func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[48]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4449,7 +4663,7 @@ func (x *ListShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShardsResponse.ProtoReflect.Descriptor instead.
 func (*ListShardsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{48}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListShardsResponse) GetNode() uint32 {
@@ -4511,7 +4725,7 @@ type Shard struct {
 
 func (x *Shard) Reset() {
 	*x = Shard{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4523,7 +4737,7 @@ func (x *Shard) String() string {
 func (*Shard) ProtoMessage() {}
 
 func (x *Shard) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[49]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4536,7 +4750,7 @@ func (x *Shard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Shard.ProtoReflect.Descriptor instead.
 func (*Shard) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{49}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *Shard) GetOrigin() *Origin {
@@ -4672,7 +4886,7 @@ type AddNodeRequest struct {
 
 func (x *AddNodeRequest) Reset() {
 	*x = AddNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4684,7 +4898,7 @@ func (x *AddNodeRequest) String() string {
 func (*AddNodeRequest) ProtoMessage() {}
 
 func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[50]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4697,7 +4911,7 @@ func (x *AddNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeRequest.ProtoReflect.Descriptor instead.
 func (*AddNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{50}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *AddNodeRequest) GetClusterUuid() string {
@@ -4767,7 +4981,7 @@ type AddNodeResponse struct {
 
 func (x *AddNodeResponse) Reset() {
 	*x = AddNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4779,7 +4993,7 @@ func (x *AddNodeResponse) String() string {
 func (*AddNodeResponse) ProtoMessage() {}
 
 func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[51]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4792,7 +5006,7 @@ func (x *AddNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddNodeResponse.ProtoReflect.Descriptor instead.
 func (*AddNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{51}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *AddNodeResponse) GetAdded() bool {
@@ -4814,7 +5028,7 @@ type DrainNodeRequest struct {
 
 func (x *DrainNodeRequest) Reset() {
 	*x = DrainNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4826,7 +5040,7 @@ func (x *DrainNodeRequest) String() string {
 func (*DrainNodeRequest) ProtoMessage() {}
 
 func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[52]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4839,7 +5053,7 @@ func (x *DrainNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeRequest.ProtoReflect.Descriptor instead.
 func (*DrainNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{52}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *DrainNodeRequest) GetNode() uint32 {
@@ -4865,7 +5079,7 @@ type DrainNodeResponse struct {
 
 func (x *DrainNodeResponse) Reset() {
 	*x = DrainNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4877,7 +5091,7 @@ func (x *DrainNodeResponse) String() string {
 func (*DrainNodeResponse) ProtoMessage() {}
 
 func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[53]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4890,7 +5104,7 @@ func (x *DrainNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DrainNodeResponse.ProtoReflect.Descriptor instead.
 func (*DrainNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{53}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
 }
 
 // Request message for `RemoveNode`.
@@ -4903,7 +5117,7 @@ type RemoveNodeRequest struct {
 
 func (x *RemoveNodeRequest) Reset() {
 	*x = RemoveNodeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4915,7 +5129,7 @@ func (x *RemoveNodeRequest) String() string {
 func (*RemoveNodeRequest) ProtoMessage() {}
 
 func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[54]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4928,7 +5142,7 @@ func (x *RemoveNodeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeRequest.ProtoReflect.Descriptor instead.
 func (*RemoveNodeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{54}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *RemoveNodeRequest) GetNode() uint32 {
@@ -4947,7 +5161,7 @@ type RemoveNodeResponse struct {
 
 func (x *RemoveNodeResponse) Reset() {
 	*x = RemoveNodeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4959,7 +5173,7 @@ func (x *RemoveNodeResponse) String() string {
 func (*RemoveNodeResponse) ProtoMessage() {}
 
 func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[55]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4972,7 +5186,7 @@ func (x *RemoveNodeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveNodeResponse.ProtoReflect.Descriptor instead.
 func (*RemoveNodeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{55}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
 }
 
 // Request message for `RestoreShards`.
@@ -4990,7 +5204,7 @@ type RestoreShardsRequest struct {
 
 func (x *RestoreShardsRequest) Reset() {
 	*x = RestoreShardsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5002,7 +5216,7 @@ func (x *RestoreShardsRequest) String() string {
 func (*RestoreShardsRequest) ProtoMessage() {}
 
 func (x *RestoreShardsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[56]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5015,7 +5229,7 @@ func (x *RestoreShardsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreShardsRequest.ProtoReflect.Descriptor instead.
 func (*RestoreShardsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{56}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *RestoreShardsRequest) GetRegion() string {
@@ -5050,7 +5264,7 @@ type RestoreShardsResponse struct {
 
 func (x *RestoreShardsResponse) Reset() {
 	*x = RestoreShardsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5062,7 +5276,7 @@ func (x *RestoreShardsResponse) String() string {
 func (*RestoreShardsResponse) ProtoMessage() {}
 
 func (x *RestoreShardsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[57]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5075,7 +5289,7 @@ func (x *RestoreShardsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreShardsResponse.ProtoReflect.Descriptor instead.
 func (*RestoreShardsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{57}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RestoreShardsResponse) GetShards() []*RestoredShard {
@@ -5108,7 +5322,7 @@ type RestoredShard struct {
 
 func (x *RestoredShard) Reset() {
 	*x = RestoredShard{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5120,7 +5334,7 @@ func (x *RestoredShard) String() string {
 func (*RestoredShard) ProtoMessage() {}
 
 func (x *RestoredShard) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[58]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5133,7 +5347,7 @@ func (x *RestoredShard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoredShard.ProtoReflect.Descriptor instead.
 func (*RestoredShard) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{58}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RestoredShard) GetOrigin() *Origin {
@@ -5207,7 +5421,7 @@ type RepairMirrorsRequest struct {
 
 func (x *RepairMirrorsRequest) Reset() {
 	*x = RepairMirrorsRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5219,7 +5433,7 @@ func (x *RepairMirrorsRequest) String() string {
 func (*RepairMirrorsRequest) ProtoMessage() {}
 
 func (x *RepairMirrorsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[59]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5232,7 +5446,7 @@ func (x *RepairMirrorsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMirrorsRequest.ProtoReflect.Descriptor instead.
 func (*RepairMirrorsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{59}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RepairMirrorsRequest) GetRegion() string {
@@ -5269,7 +5483,7 @@ type RepairMirrorsResponse struct {
 
 func (x *RepairMirrorsResponse) Reset() {
 	*x = RepairMirrorsResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5281,7 +5495,7 @@ func (x *RepairMirrorsResponse) String() string {
 func (*RepairMirrorsResponse) ProtoMessage() {}
 
 func (x *RepairMirrorsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[60]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5294,7 +5508,7 @@ func (x *RepairMirrorsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairMirrorsResponse.ProtoReflect.Descriptor instead.
 func (*RepairMirrorsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{60}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *RepairMirrorsResponse) GetShards() []*MirrorRepair {
@@ -5350,7 +5564,7 @@ type MirrorRepair struct {
 
 func (x *MirrorRepair) Reset() {
 	*x = MirrorRepair{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5362,7 +5576,7 @@ func (x *MirrorRepair) String() string {
 func (*MirrorRepair) ProtoMessage() {}
 
 func (x *MirrorRepair) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[61]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5375,7 +5589,7 @@ func (x *MirrorRepair) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MirrorRepair.ProtoReflect.Descriptor instead.
 func (*MirrorRepair) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{61}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *MirrorRepair) GetOrigin() *Origin {
@@ -5496,7 +5710,7 @@ type FrameIdentity struct {
 
 func (x *FrameIdentity) Reset() {
 	*x = FrameIdentity{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5508,7 +5722,7 @@ func (x *FrameIdentity) String() string {
 func (*FrameIdentity) ProtoMessage() {}
 
 func (x *FrameIdentity) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[62]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5521,7 +5735,7 @@ func (x *FrameIdentity) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FrameIdentity.ProtoReflect.Descriptor instead.
 func (*FrameIdentity) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{62}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *FrameIdentity) GetSeq() uint64 {
@@ -5557,7 +5771,7 @@ type DivergedCopy struct {
 
 func (x *DivergedCopy) Reset() {
 	*x = DivergedCopy{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5569,7 +5783,7 @@ func (x *DivergedCopy) String() string {
 func (*DivergedCopy) ProtoMessage() {}
 
 func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[63]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5582,7 +5796,7 @@ func (x *DivergedCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DivergedCopy.ProtoReflect.Descriptor instead.
 func (*DivergedCopy) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{63}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *DivergedCopy) GetNode() uint32 {
@@ -5651,7 +5865,7 @@ type RepairedLane struct {
 
 func (x *RepairedLane) Reset() {
 	*x = RepairedLane{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5663,7 +5877,7 @@ func (x *RepairedLane) String() string {
 func (*RepairedLane) ProtoMessage() {}
 
 func (x *RepairedLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[64]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5676,7 +5890,7 @@ func (x *RepairedLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RepairedLane.ProtoReflect.Descriptor instead.
 func (*RepairedLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{64}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RepairedLane) GetLane() *Lane {
@@ -5771,7 +5985,7 @@ type SharedEventScan struct {
 
 func (x *SharedEventScan) Reset() {
 	*x = SharedEventScan{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5783,7 +5997,7 @@ func (x *SharedEventScan) String() string {
 func (*SharedEventScan) ProtoMessage() {}
 
 func (x *SharedEventScan) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[65]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5796,7 +6010,7 @@ func (x *SharedEventScan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SharedEventScan.ProtoReflect.Descriptor instead.
 func (*SharedEventScan) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{65}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SharedEventScan) GetScannedOffset() uint64 {
@@ -5837,7 +6051,7 @@ type MoveShardRequest struct {
 
 func (x *MoveShardRequest) Reset() {
 	*x = MoveShardRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5849,7 +6063,7 @@ func (x *MoveShardRequest) String() string {
 func (*MoveShardRequest) ProtoMessage() {}
 
 func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[66]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5862,7 +6076,7 @@ func (x *MoveShardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardRequest.ProtoReflect.Descriptor instead.
 func (*MoveShardRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{66}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *MoveShardRequest) GetOrigin() *Origin {
@@ -5902,7 +6116,7 @@ type MoveShardResponse struct {
 
 func (x *MoveShardResponse) Reset() {
 	*x = MoveShardResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5914,7 +6128,7 @@ func (x *MoveShardResponse) String() string {
 func (*MoveShardResponse) ProtoMessage() {}
 
 func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[67]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5927,7 +6141,7 @@ func (x *MoveShardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveShardResponse.ProtoReflect.Descriptor instead.
 func (*MoveShardResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{67}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
 }
 
 // Request message for `SetReplication`.
@@ -5941,7 +6155,7 @@ type SetReplicationRequest struct {
 
 func (x *SetReplicationRequest) Reset() {
 	*x = SetReplicationRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5953,7 +6167,7 @@ func (x *SetReplicationRequest) String() string {
 func (*SetReplicationRequest) ProtoMessage() {}
 
 func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[68]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5966,7 +6180,7 @@ func (x *SetReplicationRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationRequest.ProtoReflect.Descriptor instead.
 func (*SetReplicationRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{68}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *SetReplicationRequest) GetReplicas() uint32 {
@@ -5985,7 +6199,7 @@ type SetReplicationResponse struct {
 
 func (x *SetReplicationResponse) Reset() {
 	*x = SetReplicationResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5997,7 +6211,7 @@ func (x *SetReplicationResponse) String() string {
 func (*SetReplicationResponse) ProtoMessage() {}
 
 func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[69]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6010,7 +6224,405 @@ func (x *SetReplicationResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetReplicationResponse.ProtoReflect.Descriptor instead.
 func (*SetReplicationResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{69}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
+}
+
+// Request message for `GetBalance`.
+type GetBalanceRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetBalanceRequest) Reset() {
+	*x = GetBalanceRequest{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetBalanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetBalanceRequest) ProtoMessage() {}
+
+func (x *GetBalanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetBalanceRequest.ProtoReflect.Descriptor instead.
+func (*GetBalanceRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{71}
+}
+
+// Response message for `GetBalance`. Loads and moves can be a few seconds old.
+type GetBalanceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the responding node's region.
+	Region string                   `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	State  GetBalanceResponse_State `protobuf:"varint,2,opt,name=state,proto3,enum=meridian.v1.GetBalanceResponse_State" json:"state,omitempty"`
+	// Why balancing waits, such as "node 3 is unreachable". Empty in the other states.
+	WaitReason string `protobuf:"bytes,3,opt,name=wait_reason,json=waitReason,proto3" json:"wait_reason,omitempty"`
+	// Empty below feature level 14, and while the region has no placement leader.
+	Nodes []*NodeLoad `protobuf:"bytes,4,rep,name=nodes,proto3" json:"nodes,omitempty"`
+	// The automatic moves in progress.
+	Moves []*BalanceMove `protobuf:"bytes,5,rep,name=moves,proto3" json:"moves,omitempty"`
+	// Names of the shards, such as `us/3`, whose replicas balancing leaves in place because `MoveShard` has moved one.
+	PinnedShards  []string `protobuf:"bytes,6,rep,name=pinned_shards,json=pinnedShards,proto3" json:"pinned_shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetBalanceResponse) Reset() {
+	*x = GetBalanceResponse{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetBalanceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetBalanceResponse) ProtoMessage() {}
+
+func (x *GetBalanceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetBalanceResponse.ProtoReflect.Descriptor instead.
+func (*GetBalanceResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{72}
+}
+
+func (x *GetBalanceResponse) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *GetBalanceResponse) GetState() GetBalanceResponse_State {
+	if x != nil {
+		return x.State
+	}
+	return GetBalanceResponse_STATE_UNSPECIFIED
+}
+
+func (x *GetBalanceResponse) GetWaitReason() string {
+	if x != nil {
+		return x.WaitReason
+	}
+	return ""
+}
+
+func (x *GetBalanceResponse) GetNodes() []*NodeLoad {
+	if x != nil {
+		return x.Nodes
+	}
+	return nil
+}
+
+func (x *GetBalanceResponse) GetMoves() []*BalanceMove {
+	if x != nil {
+		return x.Moves
+	}
+	return nil
+}
+
+func (x *GetBalanceResponse) GetPinnedShards() []string {
+	if x != nil {
+		return x.PinnedShards
+	}
+	return nil
+}
+
+// A node's share of its region's work.
+type NodeLoad struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Node  uint32                 `protobuf:"varint,1,opt,name=node,proto3" json:"node,omitempty"`
+	// Number of shards that the node leads, including mirrored shards.
+	Leaders  uint32 `protobuf:"varint,2,opt,name=leaders,proto3" json:"leaders,omitempty"`
+	Replicas uint32 `protobuf:"varint,3,opt,name=replicas,proto3" json:"replicas,omitempty"`
+	// The node's load as a percentage of the region's mean.
+	LoadPercent uint32 `protobuf:"varint,4,opt,name=load_percent,json=loadPercent,proto3" json:"load_percent,omitempty"`
+	// Smoothed rate of payload bytes that are written to the node's replicas.
+	WriteBytesPerSecond uint64 `protobuf:"varint,5,opt,name=write_bytes_per_second,json=writeBytesPerSecond,proto3" json:"write_bytes_per_second,omitempty"`
+	// Size of the node's volume.
+	UsedBytes uint64 `protobuf:"varint,6,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// Free disk space beyond the reserve.
+	FreeBytes     uint64 `protobuf:"varint,7,opt,name=free_bytes,json=freeBytes,proto3" json:"free_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *NodeLoad) Reset() {
+	*x = NodeLoad{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[73]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *NodeLoad) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*NodeLoad) ProtoMessage() {}
+
+func (x *NodeLoad) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[73]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use NodeLoad.ProtoReflect.Descriptor instead.
+func (*NodeLoad) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{73}
+}
+
+func (x *NodeLoad) GetNode() uint32 {
+	if x != nil {
+		return x.Node
+	}
+	return 0
+}
+
+func (x *NodeLoad) GetLeaders() uint32 {
+	if x != nil {
+		return x.Leaders
+	}
+	return 0
+}
+
+func (x *NodeLoad) GetReplicas() uint32 {
+	if x != nil {
+		return x.Replicas
+	}
+	return 0
+}
+
+func (x *NodeLoad) GetLoadPercent() uint32 {
+	if x != nil {
+		return x.LoadPercent
+	}
+	return 0
+}
+
+func (x *NodeLoad) GetWriteBytesPerSecond() uint64 {
+	if x != nil {
+		return x.WriteBytesPerSecond
+	}
+	return 0
+}
+
+func (x *NodeLoad) GetUsedBytes() uint64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *NodeLoad) GetFreeBytes() uint64 {
+	if x != nil {
+		return x.FreeBytes
+	}
+	return 0
+}
+
+// A move of a shard's leadership, or of one of its replicas.
+type BalanceMove struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the shard, such as `us/3`.
+	Shard string `protobuf:"bytes,1,opt,name=shard,proto3" json:"shard,omitempty"`
+	// True if only the leadership moves.
+	Leadership bool `protobuf:"varint,2,opt,name=leadership,proto3" json:"leadership,omitempty"`
+	// ID of the source node.
+	From uint32 `protobuf:"varint,3,opt,name=from,proto3" json:"from,omitempty"`
+	// ID of the destination node.
+	To            uint32 `protobuf:"varint,4,opt,name=to,proto3" json:"to,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BalanceMove) Reset() {
+	*x = BalanceMove{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[74]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BalanceMove) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BalanceMove) ProtoMessage() {}
+
+func (x *BalanceMove) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[74]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BalanceMove.ProtoReflect.Descriptor instead.
+func (*BalanceMove) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{74}
+}
+
+func (x *BalanceMove) GetShard() string {
+	if x != nil {
+		return x.Shard
+	}
+	return ""
+}
+
+func (x *BalanceMove) GetLeadership() bool {
+	if x != nil {
+		return x.Leadership
+	}
+	return false
+}
+
+func (x *BalanceMove) GetFrom() uint32 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *BalanceMove) GetTo() uint32 {
+	if x != nil {
+		return x.To
+	}
+	return 0
+}
+
+// Request message for `UpdateBalance`. Exactly one field must be true.
+type UpdateBalanceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Starts no more moves, and cancels those that are still copying. Repairs, drains and `MoveShard` are unaffected.
+	Pause  bool `protobuf:"varint,1,opt,name=pause,proto3" json:"pause,omitempty"`
+	Resume bool `protobuf:"varint,2,opt,name=resume,proto3" json:"resume,omitempty"`
+	// Lets balancing move the replicas of all pinned shards again.
+	Unpin         bool `protobuf:"varint,3,opt,name=unpin,proto3" json:"unpin,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateBalanceRequest) Reset() {
+	*x = UpdateBalanceRequest{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[75]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateBalanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateBalanceRequest) ProtoMessage() {}
+
+func (x *UpdateBalanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[75]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateBalanceRequest.ProtoReflect.Descriptor instead.
+func (*UpdateBalanceRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{75}
+}
+
+func (x *UpdateBalanceRequest) GetPause() bool {
+	if x != nil {
+		return x.Pause
+	}
+	return false
+}
+
+func (x *UpdateBalanceRequest) GetResume() bool {
+	if x != nil {
+		return x.Resume
+	}
+	return false
+}
+
+func (x *UpdateBalanceRequest) GetUnpin() bool {
+	if x != nil {
+		return x.Unpin
+	}
+	return false
+}
+
+// Response message for `UpdateBalance`.
+type UpdateBalanceResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UpdateBalanceResponse) Reset() {
+	*x = UpdateBalanceResponse{}
+	mi := &file_meridian_v1_cluster_proto_msgTypes[76]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UpdateBalanceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UpdateBalanceResponse) ProtoMessage() {}
+
+func (x *UpdateBalanceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_cluster_proto_msgTypes[76]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UpdateBalanceResponse.ProtoReflect.Descriptor instead.
+func (*UpdateBalanceResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{76}
 }
 
 // Request message for `FinalizeUpgrade`.
@@ -6024,7 +6636,7 @@ type FinalizeUpgradeRequest struct {
 
 func (x *FinalizeUpgradeRequest) Reset() {
 	*x = FinalizeUpgradeRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6036,7 +6648,7 @@ func (x *FinalizeUpgradeRequest) String() string {
 func (*FinalizeUpgradeRequest) ProtoMessage() {}
 
 func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[70]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6049,7 +6661,7 @@ func (x *FinalizeUpgradeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeRequest.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{70}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *FinalizeUpgradeRequest) GetDryRun() bool {
@@ -6074,7 +6686,7 @@ type FinalizeUpgradeResponse struct {
 
 func (x *FinalizeUpgradeResponse) Reset() {
 	*x = FinalizeUpgradeResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6086,7 +6698,7 @@ func (x *FinalizeUpgradeResponse) String() string {
 func (*FinalizeUpgradeResponse) ProtoMessage() {}
 
 func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[71]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6099,7 +6711,7 @@ func (x *FinalizeUpgradeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinalizeUpgradeResponse.ProtoReflect.Descriptor instead.
 func (*FinalizeUpgradeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{71}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *FinalizeUpgradeResponse) GetPreviousFeatureLevel() uint32 {
@@ -6152,7 +6764,7 @@ type RestoreRegionRequest struct {
 
 func (x *RestoreRegionRequest) Reset() {
 	*x = RestoreRegionRequest{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6164,7 +6776,7 @@ func (x *RestoreRegionRequest) String() string {
 func (*RestoreRegionRequest) ProtoMessage() {}
 
 func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[72]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6177,7 +6789,7 @@ func (x *RestoreRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionRequest.ProtoReflect.Descriptor instead.
 func (*RestoreRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{72}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *RestoreRegionRequest) GetRegion() string {
@@ -6247,7 +6859,7 @@ type RestoreRegionResponse struct {
 
 func (x *RestoreRegionResponse) Reset() {
 	*x = RestoreRegionResponse{}
-	mi := &file_meridian_v1_cluster_proto_msgTypes[73]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6259,7 +6871,7 @@ func (x *RestoreRegionResponse) String() string {
 func (*RestoreRegionResponse) ProtoMessage() {}
 
 func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_cluster_proto_msgTypes[73]
+	mi := &file_meridian_v1_cluster_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6272,7 +6884,7 @@ func (x *RestoreRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreRegionResponse.ProtoReflect.Descriptor instead.
 func (*RestoreRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{73}
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *RestoreRegionResponse) GetIncarnation() uint32 {
@@ -6314,7 +6926,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x05state\x18\x1e \x01(\x0e2\x18.meridian.v1.RegionStateR\x05state\x12\x1e\n" +
 	"\vadded_at_ms\x18\x1f \x01(\x04R\taddedAtMs\x12&\n" +
 	"\x0fhistory_from_ms\x18  \x01(\x04R\rhistoryFromMs\x12\x1a\n" +
-	"\bfounders\x18! \x03(\rR\bfounders\"\xec\x02\n" +
+	"\bfounders\x18! \x03(\rR\bfounders\"\x81\x03\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1a\n" +
@@ -6327,7 +6939,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\ajoining\x18\t \x01(\bR\ajoining\x12\x17\n" +
 	"\acut_off\x18\n" +
 	" \x01(\bR\x06cutOff\x12\x1b\n" +
-	"\breplaces\x18\xca\x02 \x01(\rR\breplacesB\v\n" +
+	"\breplaces\x18\xca\x02 \x01(\rR\breplaces\x12\x13\n" +
+	"\x04zone\x18\x90\x03 \x01(\tR\x04zoneB\v\n" +
 	"\t_drainingB\a\n" +
 	"\x05_liveB\t\n" +
 	"\a_joined\"\x0f\n" +
@@ -6414,7 +7027,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x06colour\x18\x02 \x01(\tR\x06colour\"4\n" +
 	"\x04Rate\x12\x16\n" +
 	"\x06events\x18\x01 \x01(\x01R\x06events\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x01R\x05bytes\"\xf6\x02\n" +
+	"\x05bytes\x18\x02 \x01(\x01R\x05bytes\"\xb7\x03\n" +
 	"\vWorldRegion\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12 \n" +
@@ -6426,8 +7039,20 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\tpublished\x18\b \x01(\v2\x11.meridian.v1.RateR\tpublished\x12,\n" +
 	"\x05nodes\x18\t \x03(\v2\x16.meridian.v1.WorldNodeR\x05nodes\x123\n" +
 	"\ahistory\x18\n" +
-	" \x03(\v2\x19.meridian.v1.RegionSampleR\ahistoryB\t\n" +
-	"\a_age_ms\"`\n" +
+	" \x03(\v2\x19.meridian.v1.RegionSampleR\ahistory\x12?\n" +
+	"\rzone_survival\x18\x90\x03 \x01(\v2\x19.meridian.v1.ZoneSurvivalR\fzoneSurvivalB\t\n" +
+	"\a_age_ms\"\x8e\x02\n" +
+	"\fZoneSurvival\x125\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x1f.meridian.v1.ZoneSurvival.StateR\x05state\x12\x14\n" +
+	"\x05zones\x18\x02 \x03(\tR\x05zones\x12\x18\n" +
+	"\areasons\x18\x03 \x03(\tR\areasons\x12\x16\n" +
+	"\x06remedy\x18\x04 \x01(\tR\x06remedy\x12$\n" +
+	"\x0eshards_at_risk\x18\x05 \x01(\rR\fshardsAtRisk\"Y\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eSTATE_NO_ZONES\x10\x01\x12\x12\n" +
+	"\x0eSTATE_SURVIVES\x10\x02\x12\x11\n" +
+	"\rSTATE_AT_RISK\x10\x03\"`\n" +
 	"\tWorldNode\x12%\n" +
 	"\x04node\x18\x01 \x01(\v2\x11.meridian.v1.NodeR\x04node\x12,\n" +
 	"\x05usage\x18\x02 \x01(\v2\x16.meridian.v1.NodeUsageR\x05usage\"\xa9\x02\n" +
@@ -6803,7 +7428,44 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x11MoveShardResponse\"3\n" +
 	"\x15SetReplicationRequest\x12\x1a\n" +
 	"\breplicas\x18\x01 \x01(\rR\breplicas\"\x18\n" +
-	"\x16SetReplicationResponse\"1\n" +
+	"\x16SetReplicationResponse\"\x13\n" +
+	"\x11GetBalanceRequest\"\xf7\x02\n" +
+	"\x12GetBalanceResponse\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12;\n" +
+	"\x05state\x18\x02 \x01(\x0e2%.meridian.v1.GetBalanceResponse.StateR\x05state\x12\x1f\n" +
+	"\vwait_reason\x18\x03 \x01(\tR\n" +
+	"waitReason\x12+\n" +
+	"\x05nodes\x18\x04 \x03(\v2\x15.meridian.v1.NodeLoadR\x05nodes\x12.\n" +
+	"\x05moves\x18\x05 \x03(\v2\x18.meridian.v1.BalanceMoveR\x05moves\x12#\n" +
+	"\rpinned_shards\x18\x06 \x03(\tR\fpinnedShards\"i\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eSTATE_BALANCED\x10\x01\x12\x10\n" +
+	"\fSTATE_MOVING\x10\x02\x12\x11\n" +
+	"\rSTATE_WAITING\x10\x03\x12\x10\n" +
+	"\fSTATE_PAUSED\x10\x04\"\xea\x01\n" +
+	"\bNodeLoad\x12\x12\n" +
+	"\x04node\x18\x01 \x01(\rR\x04node\x12\x18\n" +
+	"\aleaders\x18\x02 \x01(\rR\aleaders\x12\x1a\n" +
+	"\breplicas\x18\x03 \x01(\rR\breplicas\x12!\n" +
+	"\fload_percent\x18\x04 \x01(\rR\vloadPercent\x123\n" +
+	"\x16write_bytes_per_second\x18\x05 \x01(\x04R\x13writeBytesPerSecond\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x06 \x01(\x04R\tusedBytes\x12\x1d\n" +
+	"\n" +
+	"free_bytes\x18\a \x01(\x04R\tfreeBytes\"g\n" +
+	"\vBalanceMove\x12\x14\n" +
+	"\x05shard\x18\x01 \x01(\tR\x05shard\x12\x1e\n" +
+	"\n" +
+	"leadership\x18\x02 \x01(\bR\n" +
+	"leadership\x12\x12\n" +
+	"\x04from\x18\x03 \x01(\rR\x04from\x12\x0e\n" +
+	"\x02to\x18\x04 \x01(\rR\x02to\"Z\n" +
+	"\x14UpdateBalanceRequest\x12\x14\n" +
+	"\x05pause\x18\x01 \x01(\bR\x05pause\x12\x16\n" +
+	"\x06resume\x18\x02 \x01(\bR\x06resume\x12\x14\n" +
+	"\x05unpin\x18\x03 \x01(\bR\x05unpin\"\x17\n" +
+	"\x15UpdateBalanceResponse\"1\n" +
 	"\x16FinalizeUpgradeRequest\x12\x17\n" +
 	"\adry_run\x18\x01 \x01(\bR\x06dryRun\"\x9b\x01\n" +
 	"\x17FinalizeUpgradeResponse\x124\n" +
@@ -6828,7 +7490,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x14REGION_STATE_JOINING\x10\x02\x12\x19\n" +
 	"\x15REGION_STATE_DRAINING\x10\x03\x12\x18\n" +
 	"\x14REGION_STATE_REMOVED\x10\x04\x12\x18\n" +
-	"\x14REGION_STATE_WITNESS\x10\x052\xf4\x12\n" +
+	"\x14REGION_STATE_WITNESS\x10\x052\xeb\x14\n" +
 	"\x0eClusterService\x12X\n" +
 	"\vGetTopology\x12\x1f.meridian.v1.GetTopologyRequest\x1a .meridian.v1.GetTopologyResponse\"\x06ڑ$\x02\b\x01\x12V\n" +
 	"\x06GetLag\x12\x1a.meridian.v1.GetLagRequest\x1a\x1b.meridian.v1.GetLagResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12\\\n" +
@@ -6855,7 +7517,11 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\tMoveShard\x12\x1d.meridian.v1.MoveShardRequest\x1a\x1e.meridian.v1.MoveShardResponse\"4ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x1a\n" +
 	"\x0eshard {number}\x12\x04from\x12\x02to\x12\x87\x01\n" +
 	"\x0eSetReplication\x12\".meridian.v1.SetReplicationRequest\x1a#.meridian.v1.SetReplicationResponse\",ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x12\n" +
-	"\x06region\x12\breplicas\x12\x96\x01\n" +
+	"\x06region\x12\breplicas\x12b\n" +
+	"\n" +
+	"GetBalance\x12\x1e.meridian.v1.GetBalanceRequest\x1a\x1f.meridian.v1.GetBalanceResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12\x90\x01\n" +
+	"\rUpdateBalance\x12!.meridian.v1.UpdateBalanceRequest\x1a\".meridian.v1.UpdateBalanceResponse\"8ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$\x1e\n" +
+	"\x06region\x1a\x05pause\x1a\x06resume\x1a\x05unpin\x12\x96\x01\n" +
 	"\rRestoreRegion\x12!.meridian.v1.RestoreRegionRequest\x1a\".meridian.v1.RestoreRegionResponse\">ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$$\n" +
 	"\x0fregion {region}\x12\vincarnation\x12\x04lost\x12\x92\x01\n" +
 	"\rRestoreShards\x12!.meridian.v1.RestoreShardsRequest\x1a\".meridian.v1.RestoreShardsResponse\":ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$ \n" +
@@ -6878,220 +7544,238 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_cluster_proto_rawDescData
 }
 
-var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
 	(Link_Control)(0),                // 2: meridian.v1.Link.Control
-	(WorldLink_State)(0),             // 3: meridian.v1.WorldLink.State
-	(Shard_Role)(0),                  // 4: meridian.v1.Shard.Role
-	(MirrorRepair_Phase)(0),          // 5: meridian.v1.MirrorRepair.Phase
-	(*GetTopologyRequest)(nil),       // 6: meridian.v1.GetTopologyRequest
-	(*GetTopologyResponse)(nil),      // 7: meridian.v1.GetTopologyResponse
-	(*Deciders)(nil),                 // 8: meridian.v1.Deciders
-	(*Region)(nil),                   // 9: meridian.v1.Region
-	(*Node)(nil),                     // 10: meridian.v1.Node
-	(*GetLagRequest)(nil),            // 11: meridian.v1.GetLagRequest
-	(*GetLagResponse)(nil),           // 12: meridian.v1.GetLagResponse
-	(*Link)(nil),                     // 13: meridian.v1.Link
-	(*Backlog)(nil),                  // 14: meridian.v1.Backlog
-	(*AtRisk)(nil),                   // 15: meridian.v1.AtRisk
-	(*SoleCopies)(nil),               // 16: meridian.v1.SoleCopies
-	(*ShardFault)(nil),               // 17: meridian.v1.ShardFault
-	(*GetWorldRequest)(nil),          // 18: meridian.v1.GetWorldRequest
-	(*GetWorldResponse)(nil),         // 19: meridian.v1.GetWorldResponse
-	(*Environment)(nil),              // 20: meridian.v1.Environment
-	(*Rate)(nil),                     // 21: meridian.v1.Rate
-	(*WorldRegion)(nil),              // 22: meridian.v1.WorldRegion
-	(*WorldNode)(nil),                // 23: meridian.v1.WorldNode
-	(*NodeUsage)(nil),                // 24: meridian.v1.NodeUsage
-	(*RegionSample)(nil),             // 25: meridian.v1.RegionSample
-	(*WorldLink)(nil),                // 26: meridian.v1.WorldLink
-	(*LinkSample)(nil),               // 27: meridian.v1.LinkSample
-	(*GetNodeRequest)(nil),           // 28: meridian.v1.GetNodeRequest
-	(*GetNodeResponse)(nil),          // 29: meridian.v1.GetNodeResponse
-	(*NodeCondition)(nil),            // 30: meridian.v1.NodeCondition
-	(*ScrubStatus)(nil),              // 31: meridian.v1.ScrubStatus
-	(*DiskSyncs)(nil),                // 32: meridian.v1.DiskSyncs
-	(*CertificateEnd)(nil),           // 33: meridian.v1.CertificateEnd
-	(*LogLine)(nil),                  // 34: meridian.v1.LogLine
-	(*ListLanesRequest)(nil),         // 35: meridian.v1.ListLanesRequest
-	(*ListLanesResponse)(nil),        // 36: meridian.v1.ListLanesResponse
-	(*LaneEnds)(nil),                 // 37: meridian.v1.LaneEnds
-	(*GetRetentionRequest)(nil),      // 38: meridian.v1.GetRetentionRequest
-	(*GetRetentionResponse)(nil),     // 39: meridian.v1.GetRetentionResponse
-	(*KeptLane)(nil),                 // 40: meridian.v1.KeptLane
-	(*TieredRange)(nil),              // 41: meridian.v1.TieredRange
-	(*SkipTransactionsRequest)(nil),  // 42: meridian.v1.SkipTransactionsRequest
-	(*SkipTransactionsResponse)(nil), // 43: meridian.v1.SkipTransactionsResponse
-	(*ListGapsRequest)(nil),          // 44: meridian.v1.ListGapsRequest
-	(*ListGapsResponse)(nil),         // 45: meridian.v1.ListGapsResponse
-	(*RegionGap)(nil),                // 46: meridian.v1.RegionGap
-	(*DigestLaneRequest)(nil),        // 47: meridian.v1.DigestLaneRequest
-	(*DigestLaneResponse)(nil),       // 48: meridian.v1.DigestLaneResponse
-	(*LaneRange)(nil),                // 49: meridian.v1.LaneRange
-	(*DigestLanesRequest)(nil),       // 50: meridian.v1.DigestLanesRequest
-	(*DigestLanesResponse)(nil),      // 51: meridian.v1.DigestLanesResponse
-	(*RangeDigest)(nil),              // 52: meridian.v1.RangeDigest
-	(*ListShardsRequest)(nil),        // 53: meridian.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),       // 54: meridian.v1.ListShardsResponse
-	(*Shard)(nil),                    // 55: meridian.v1.Shard
-	(*AddNodeRequest)(nil),           // 56: meridian.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),          // 57: meridian.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),         // 58: meridian.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),        // 59: meridian.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),        // 60: meridian.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),       // 61: meridian.v1.RemoveNodeResponse
-	(*RestoreShardsRequest)(nil),     // 62: meridian.v1.RestoreShardsRequest
-	(*RestoreShardsResponse)(nil),    // 63: meridian.v1.RestoreShardsResponse
-	(*RestoredShard)(nil),            // 64: meridian.v1.RestoredShard
-	(*RepairMirrorsRequest)(nil),     // 65: meridian.v1.RepairMirrorsRequest
-	(*RepairMirrorsResponse)(nil),    // 66: meridian.v1.RepairMirrorsResponse
-	(*MirrorRepair)(nil),             // 67: meridian.v1.MirrorRepair
-	(*FrameIdentity)(nil),            // 68: meridian.v1.FrameIdentity
-	(*DivergedCopy)(nil),             // 69: meridian.v1.DivergedCopy
-	(*RepairedLane)(nil),             // 70: meridian.v1.RepairedLane
-	(*SharedEventScan)(nil),          // 71: meridian.v1.SharedEventScan
-	(*MoveShardRequest)(nil),         // 72: meridian.v1.MoveShardRequest
-	(*MoveShardResponse)(nil),        // 73: meridian.v1.MoveShardResponse
-	(*SetReplicationRequest)(nil),    // 74: meridian.v1.SetReplicationRequest
-	(*SetReplicationResponse)(nil),   // 75: meridian.v1.SetReplicationResponse
-	(*FinalizeUpgradeRequest)(nil),   // 76: meridian.v1.FinalizeUpgradeRequest
-	(*FinalizeUpgradeResponse)(nil),  // 77: meridian.v1.FinalizeUpgradeResponse
-	(*RestoreRegionRequest)(nil),     // 78: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 79: meridian.v1.RestoreRegionResponse
-	nil,                              // 80: meridian.v1.SharedEventScan.OpenTransactionsEntry
-	(*UnreachedAddress)(nil),         // 81: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 82: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 83: meridian.v1.Origin
-	(*StreamRef)(nil),                // 84: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 85: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 86: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 87: meridian.v1.PastShards
+	(ZoneSurvival_State)(0),          // 3: meridian.v1.ZoneSurvival.State
+	(WorldLink_State)(0),             // 4: meridian.v1.WorldLink.State
+	(Shard_Role)(0),                  // 5: meridian.v1.Shard.Role
+	(MirrorRepair_Phase)(0),          // 6: meridian.v1.MirrorRepair.Phase
+	(GetBalanceResponse_State)(0),    // 7: meridian.v1.GetBalanceResponse.State
+	(*GetTopologyRequest)(nil),       // 8: meridian.v1.GetTopologyRequest
+	(*GetTopologyResponse)(nil),      // 9: meridian.v1.GetTopologyResponse
+	(*Deciders)(nil),                 // 10: meridian.v1.Deciders
+	(*Region)(nil),                   // 11: meridian.v1.Region
+	(*Node)(nil),                     // 12: meridian.v1.Node
+	(*GetLagRequest)(nil),            // 13: meridian.v1.GetLagRequest
+	(*GetLagResponse)(nil),           // 14: meridian.v1.GetLagResponse
+	(*Link)(nil),                     // 15: meridian.v1.Link
+	(*Backlog)(nil),                  // 16: meridian.v1.Backlog
+	(*AtRisk)(nil),                   // 17: meridian.v1.AtRisk
+	(*SoleCopies)(nil),               // 18: meridian.v1.SoleCopies
+	(*ShardFault)(nil),               // 19: meridian.v1.ShardFault
+	(*GetWorldRequest)(nil),          // 20: meridian.v1.GetWorldRequest
+	(*GetWorldResponse)(nil),         // 21: meridian.v1.GetWorldResponse
+	(*Environment)(nil),              // 22: meridian.v1.Environment
+	(*Rate)(nil),                     // 23: meridian.v1.Rate
+	(*WorldRegion)(nil),              // 24: meridian.v1.WorldRegion
+	(*ZoneSurvival)(nil),             // 25: meridian.v1.ZoneSurvival
+	(*WorldNode)(nil),                // 26: meridian.v1.WorldNode
+	(*NodeUsage)(nil),                // 27: meridian.v1.NodeUsage
+	(*RegionSample)(nil),             // 28: meridian.v1.RegionSample
+	(*WorldLink)(nil),                // 29: meridian.v1.WorldLink
+	(*LinkSample)(nil),               // 30: meridian.v1.LinkSample
+	(*GetNodeRequest)(nil),           // 31: meridian.v1.GetNodeRequest
+	(*GetNodeResponse)(nil),          // 32: meridian.v1.GetNodeResponse
+	(*NodeCondition)(nil),            // 33: meridian.v1.NodeCondition
+	(*ScrubStatus)(nil),              // 34: meridian.v1.ScrubStatus
+	(*DiskSyncs)(nil),                // 35: meridian.v1.DiskSyncs
+	(*CertificateEnd)(nil),           // 36: meridian.v1.CertificateEnd
+	(*LogLine)(nil),                  // 37: meridian.v1.LogLine
+	(*ListLanesRequest)(nil),         // 38: meridian.v1.ListLanesRequest
+	(*ListLanesResponse)(nil),        // 39: meridian.v1.ListLanesResponse
+	(*LaneEnds)(nil),                 // 40: meridian.v1.LaneEnds
+	(*GetRetentionRequest)(nil),      // 41: meridian.v1.GetRetentionRequest
+	(*GetRetentionResponse)(nil),     // 42: meridian.v1.GetRetentionResponse
+	(*KeptLane)(nil),                 // 43: meridian.v1.KeptLane
+	(*TieredRange)(nil),              // 44: meridian.v1.TieredRange
+	(*SkipTransactionsRequest)(nil),  // 45: meridian.v1.SkipTransactionsRequest
+	(*SkipTransactionsResponse)(nil), // 46: meridian.v1.SkipTransactionsResponse
+	(*ListGapsRequest)(nil),          // 47: meridian.v1.ListGapsRequest
+	(*ListGapsResponse)(nil),         // 48: meridian.v1.ListGapsResponse
+	(*RegionGap)(nil),                // 49: meridian.v1.RegionGap
+	(*DigestLaneRequest)(nil),        // 50: meridian.v1.DigestLaneRequest
+	(*DigestLaneResponse)(nil),       // 51: meridian.v1.DigestLaneResponse
+	(*LaneRange)(nil),                // 52: meridian.v1.LaneRange
+	(*DigestLanesRequest)(nil),       // 53: meridian.v1.DigestLanesRequest
+	(*DigestLanesResponse)(nil),      // 54: meridian.v1.DigestLanesResponse
+	(*RangeDigest)(nil),              // 55: meridian.v1.RangeDigest
+	(*ListShardsRequest)(nil),        // 56: meridian.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),       // 57: meridian.v1.ListShardsResponse
+	(*Shard)(nil),                    // 58: meridian.v1.Shard
+	(*AddNodeRequest)(nil),           // 59: meridian.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),          // 60: meridian.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),         // 61: meridian.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),        // 62: meridian.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),        // 63: meridian.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),       // 64: meridian.v1.RemoveNodeResponse
+	(*RestoreShardsRequest)(nil),     // 65: meridian.v1.RestoreShardsRequest
+	(*RestoreShardsResponse)(nil),    // 66: meridian.v1.RestoreShardsResponse
+	(*RestoredShard)(nil),            // 67: meridian.v1.RestoredShard
+	(*RepairMirrorsRequest)(nil),     // 68: meridian.v1.RepairMirrorsRequest
+	(*RepairMirrorsResponse)(nil),    // 69: meridian.v1.RepairMirrorsResponse
+	(*MirrorRepair)(nil),             // 70: meridian.v1.MirrorRepair
+	(*FrameIdentity)(nil),            // 71: meridian.v1.FrameIdentity
+	(*DivergedCopy)(nil),             // 72: meridian.v1.DivergedCopy
+	(*RepairedLane)(nil),             // 73: meridian.v1.RepairedLane
+	(*SharedEventScan)(nil),          // 74: meridian.v1.SharedEventScan
+	(*MoveShardRequest)(nil),         // 75: meridian.v1.MoveShardRequest
+	(*MoveShardResponse)(nil),        // 76: meridian.v1.MoveShardResponse
+	(*SetReplicationRequest)(nil),    // 77: meridian.v1.SetReplicationRequest
+	(*SetReplicationResponse)(nil),   // 78: meridian.v1.SetReplicationResponse
+	(*GetBalanceRequest)(nil),        // 79: meridian.v1.GetBalanceRequest
+	(*GetBalanceResponse)(nil),       // 80: meridian.v1.GetBalanceResponse
+	(*NodeLoad)(nil),                 // 81: meridian.v1.NodeLoad
+	(*BalanceMove)(nil),              // 82: meridian.v1.BalanceMove
+	(*UpdateBalanceRequest)(nil),     // 83: meridian.v1.UpdateBalanceRequest
+	(*UpdateBalanceResponse)(nil),    // 84: meridian.v1.UpdateBalanceResponse
+	(*FinalizeUpgradeRequest)(nil),   // 85: meridian.v1.FinalizeUpgradeRequest
+	(*FinalizeUpgradeResponse)(nil),  // 86: meridian.v1.FinalizeUpgradeResponse
+	(*RestoreRegionRequest)(nil),     // 87: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 88: meridian.v1.RestoreRegionResponse
+	nil,                              // 89: meridian.v1.SharedEventScan.OpenTransactionsEntry
+	(*UnreachedAddress)(nil),         // 90: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 91: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 92: meridian.v1.Origin
+	(*StreamRef)(nil),                // 93: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 94: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 95: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 96: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
-	9,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
-	10, // 1: meridian.v1.GetTopologyResponse.nodes:type_name -> meridian.v1.Node
-	8,  // 2: meridian.v1.GetTopologyResponse.deciders:type_name -> meridian.v1.Deciders
-	9,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
-	10, // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
-	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	81, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
-	13, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
-	13, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
-	15, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
-	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
-	14, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
-	17, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	82, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
-	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
-	16, // 15: meridian.v1.AtRisk.sole_copies:type_name -> meridian.v1.SoleCopies
-	83, // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
-	20, // 17: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
-	22, // 18: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
-	26, // 19: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
-	10, // 20: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
-	15, // 21: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
-	21, // 22: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
-	23, // 23: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
-	25, // 24: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
-	10, // 25: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
-	24, // 26: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
-	21, // 27: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
-	3,  // 28: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
-	13, // 29: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
-	21, // 30: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
-	27, // 31: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
-	21, // 32: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
-	10, // 33: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
-	24, // 34: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
-	30, // 35: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
-	34, // 36: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
-	32, // 37: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
-	33, // 38: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
-	31, // 39: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
-	84, // 40: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	37, // 41: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	85, // 42: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	84, // 43: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	86, // 44: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
-	40, // 45: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	85, // 46: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	41, // 47: meridian.v1.KeptLane.tiered:type_name -> meridian.v1.TieredRange
-	84, // 48: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	82, // 49: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
-	46, // 50: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	85, // 51: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	84, // 52: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	85, // 53: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	85, // 54: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	84, // 55: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	49, // 56: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
-	52, // 57: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
-	48, // 58: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
-	55, // 59: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	83, // 60: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
-	4,  // 61: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
-	64, // 62: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
-	83, // 63: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
-	67, // 64: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
-	67, // 65: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
-	83, // 66: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
-	69, // 67: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
-	5,  // 68: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
-	70, // 69: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
-	68, // 70: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
-	85, // 71: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
-	71, // 72: meridian.v1.RepairedLane.shared_events:type_name -> meridian.v1.SharedEventScan
-	80, // 73: meridian.v1.SharedEventScan.open_transactions:type_name -> meridian.v1.SharedEventScan.OpenTransactionsEntry
-	83, // 74: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	87, // 75: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	6,  // 76: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	11, // 77: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	18, // 78: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	28, // 79: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	35, // 80: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	38, // 81: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	44, // 82: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	42, // 83: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	47, // 84: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	50, // 85: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	53, // 86: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	56, // 87: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	58, // 88: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	60, // 89: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	72, // 90: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	74, // 91: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	78, // 92: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	62, // 93: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
-	65, // 94: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
-	76, // 95: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
-	7,  // 96: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	12, // 97: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	19, // 98: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	29, // 99: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	36, // 100: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	39, // 101: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	45, // 102: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	43, // 103: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	48, // 104: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	51, // 105: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	54, // 106: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	57, // 107: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	59, // 108: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	61, // 109: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	73, // 110: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	75, // 111: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	79, // 112: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	63, // 113: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
-	66, // 114: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
-	77, // 115: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
-	96, // [96:116] is the sub-list for method output_type
-	76, // [76:96] is the sub-list for method input_type
-	76, // [76:76] is the sub-list for extension type_name
-	76, // [76:76] is the sub-list for extension extendee
-	0,  // [0:76] is the sub-list for field type_name
+	11,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
+	12,  // 1: meridian.v1.GetTopologyResponse.nodes:type_name -> meridian.v1.Node
+	10,  // 2: meridian.v1.GetTopologyResponse.deciders:type_name -> meridian.v1.Deciders
+	11,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
+	12,  // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
+	0,   // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
+	90,  // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	15,  // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
+	15,  // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
+	17,  // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
+	1,   // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
+	16,  // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
+	19,  // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
+	91,  // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	2,   // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
+	18,  // 15: meridian.v1.AtRisk.sole_copies:type_name -> meridian.v1.SoleCopies
+	92,  // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	22,  // 17: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
+	24,  // 18: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
+	29,  // 19: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
+	12,  // 20: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
+	17,  // 21: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
+	23,  // 22: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
+	26,  // 23: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
+	28,  // 24: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
+	25,  // 25: meridian.v1.WorldRegion.zone_survival:type_name -> meridian.v1.ZoneSurvival
+	3,   // 26: meridian.v1.ZoneSurvival.state:type_name -> meridian.v1.ZoneSurvival.State
+	12,  // 27: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
+	27,  // 28: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
+	23,  // 29: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
+	4,   // 30: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
+	15,  // 31: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
+	23,  // 32: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
+	30,  // 33: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
+	23,  // 34: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
+	12,  // 35: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
+	27,  // 36: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
+	33,  // 37: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
+	37,  // 38: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
+	35,  // 39: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
+	36,  // 40: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
+	34,  // 41: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
+	93,  // 42: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	40,  // 43: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
+	94,  // 44: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	93,  // 45: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	95,  // 46: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	43,  // 47: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
+	94,  // 48: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	44,  // 49: meridian.v1.KeptLane.tiered:type_name -> meridian.v1.TieredRange
+	93,  // 50: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	91,  // 51: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	49,  // 52: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
+	94,  // 53: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	93,  // 54: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	94,  // 55: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	94,  // 56: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	93,  // 57: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	52,  // 58: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
+	55,  // 59: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
+	51,  // 60: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
+	58,  // 61: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
+	92,  // 62: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	5,   // 63: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
+	67,  // 64: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
+	92,  // 65: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
+	70,  // 66: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
+	70,  // 67: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
+	92,  // 68: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
+	72,  // 69: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
+	6,   // 70: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
+	73,  // 71: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
+	71,  // 72: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
+	94,  // 73: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
+	74,  // 74: meridian.v1.RepairedLane.shared_events:type_name -> meridian.v1.SharedEventScan
+	89,  // 75: meridian.v1.SharedEventScan.open_transactions:type_name -> meridian.v1.SharedEventScan.OpenTransactionsEntry
+	92,  // 76: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	7,   // 77: meridian.v1.GetBalanceResponse.state:type_name -> meridian.v1.GetBalanceResponse.State
+	81,  // 78: meridian.v1.GetBalanceResponse.nodes:type_name -> meridian.v1.NodeLoad
+	82,  // 79: meridian.v1.GetBalanceResponse.moves:type_name -> meridian.v1.BalanceMove
+	96,  // 80: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	8,   // 81: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	13,  // 82: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	20,  // 83: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	31,  // 84: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	38,  // 85: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	41,  // 86: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	47,  // 87: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	45,  // 88: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	50,  // 89: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	53,  // 90: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	56,  // 91: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	59,  // 92: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	61,  // 93: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	63,  // 94: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	75,  // 95: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	77,  // 96: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	79,  // 97: meridian.v1.ClusterService.GetBalance:input_type -> meridian.v1.GetBalanceRequest
+	83,  // 98: meridian.v1.ClusterService.UpdateBalance:input_type -> meridian.v1.UpdateBalanceRequest
+	87,  // 99: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	65,  // 100: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
+	68,  // 101: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
+	85,  // 102: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	9,   // 103: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	14,  // 104: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	21,  // 105: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	32,  // 106: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	39,  // 107: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	42,  // 108: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	48,  // 109: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	46,  // 110: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	51,  // 111: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	54,  // 112: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	57,  // 113: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	60,  // 114: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	62,  // 115: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	64,  // 116: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	76,  // 117: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	78,  // 118: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	80,  // 119: meridian.v1.ClusterService.GetBalance:output_type -> meridian.v1.GetBalanceResponse
+	84,  // 120: meridian.v1.ClusterService.UpdateBalance:output_type -> meridian.v1.UpdateBalanceResponse
+	88,  // 121: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	66,  // 122: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
+	69,  // 123: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
+	86,  // 124: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	103, // [103:125] is the sub-list for method output_type
+	81,  // [81:103] is the sub-list for method input_type
+	81,  // [81:81] is the sub-list for extension type_name
+	81,  // [81:81] is the sub-list for extension extendee
+	0,   // [0:81] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -7105,35 +7789,35 @@ func file_meridian_v1_cluster_proto_init() {
 	file_meridian_v1_cluster_proto_msgTypes[4].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[7].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[16].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[18].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[19].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[20].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[21].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[24].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[30].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[32].OneofWrappers = []any{
+	file_meridian_v1_cluster_proto_msgTypes[22].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[25].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[31].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[33].OneofWrappers = []any{
 		(*GetRetentionRequest_Settings)(nil),
 		(*GetRetentionRequest_TrimmedBefore)(nil),
 		(*GetRetentionRequest_ReceivedBeforeMs)(nil),
 	}
-	file_meridian_v1_cluster_proto_msgTypes[33].OneofWrappers = []any{}
 	file_meridian_v1_cluster_proto_msgTypes[34].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[42].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[46].OneofWrappers = []any{
+	file_meridian_v1_cluster_proto_msgTypes[35].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[43].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[47].OneofWrappers = []any{
 		(*RangeDigest_Digest)(nil),
 		(*RangeDigest_Damaged)(nil),
 		(*RangeDigest_Unreachable)(nil),
 	}
-	file_meridian_v1_cluster_proto_msgTypes[49].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[58].OneofWrappers = []any{}
-	file_meridian_v1_cluster_proto_msgTypes[64].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[50].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[59].OneofWrappers = []any{}
+	file_meridian_v1_cluster_proto_msgTypes[65].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
-			NumEnums:      6,
-			NumMessages:   75,
+			NumEnums:      8,
+			NumMessages:   82,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

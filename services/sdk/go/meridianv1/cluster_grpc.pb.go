@@ -37,6 +37,8 @@ const (
 	ClusterService_RemoveNode_FullMethodName       = "/meridian.v1.ClusterService/RemoveNode"
 	ClusterService_MoveShard_FullMethodName        = "/meridian.v1.ClusterService/MoveShard"
 	ClusterService_SetReplication_FullMethodName   = "/meridian.v1.ClusterService/SetReplication"
+	ClusterService_GetBalance_FullMethodName       = "/meridian.v1.ClusterService/GetBalance"
+	ClusterService_UpdateBalance_FullMethodName    = "/meridian.v1.ClusterService/UpdateBalance"
 	ClusterService_RestoreRegion_FullMethodName    = "/meridian.v1.ClusterService/RestoreRegion"
 	ClusterService_RestoreShards_FullMethodName    = "/meridian.v1.ClusterService/RestoreShards"
 	ClusterService_RepairMirrors_FullMethodName    = "/meridian.v1.ClusterService/RepairMirrors"
@@ -95,11 +97,16 @@ type ClusterServiceClient interface {
 	// longer a member of any Raft group.
 	RemoveNode(ctx context.Context, in *RemoveNodeRequest, opts ...grpc.CallOption) (*RemoveNodeResponse, error)
 	// Moves one replica of a shard to another node. Returns when the move is scheduled, before it completes. Fails with
-	// PLACEMENT_REFUSED if the move is not allowed.
+	// PLACEMENT_REFUSED if the move is not allowed. From feature level 14, it also pins the shard.
 	MoveShard(ctx context.Context, in *MoveShardRequest, opts ...grpc.CallOption) (*MoveShardResponse, error)
 	// Sets the replication factor of all shards in this region, including mirrored shards. Replica sets are adjusted one
 	// node at a time.
 	SetReplication(ctx context.Context, in *SetReplicationRequest, opts ...grpc.CallOption) (*SetReplicationResponse, error)
+	// Returns the state of automatic balancing in this region, and each node's load. Not implemented before release
+	// 0.4.0.
+	GetBalance(ctx context.Context, in *GetBalanceRequest, opts ...grpc.CallOption) (*GetBalanceResponse, error)
+	// Pauses or resumes automatic balancing in this region, or unpins its shards. Idempotent. Requires feature level 14.
+	UpdateBalance(ctx context.Context, in *UpdateBalanceRequest, opts ...grpc.CallOption) (*UpdateBalanceResponse, error)
 	// Restores a region that has lost a majority of its nodes, by starting its next incarnation. Can be sent to any node.
 	RestoreRegion(ctx context.Context, in *RestoreRegionRequest, opts ...grpc.CallOption) (*RestoreRegionResponse, error)
 	// Restores this region's shards that have lost a majority of their replicas, or have too few undamaged ones. Returns
@@ -293,6 +300,26 @@ func (c *clusterServiceClient) SetReplication(ctx context.Context, in *SetReplic
 	return out, nil
 }
 
+func (c *clusterServiceClient) GetBalance(ctx context.Context, in *GetBalanceRequest, opts ...grpc.CallOption) (*GetBalanceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetBalanceResponse)
+	err := c.cc.Invoke(ctx, ClusterService_GetBalance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterServiceClient) UpdateBalance(ctx context.Context, in *UpdateBalanceRequest, opts ...grpc.CallOption) (*UpdateBalanceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(UpdateBalanceResponse)
+	err := c.cc.Invoke(ctx, ClusterService_UpdateBalance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterServiceClient) RestoreRegion(ctx context.Context, in *RestoreRegionRequest, opts ...grpc.CallOption) (*RestoreRegionResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RestoreRegionResponse)
@@ -385,11 +412,16 @@ type ClusterServiceServer interface {
 	// longer a member of any Raft group.
 	RemoveNode(context.Context, *RemoveNodeRequest) (*RemoveNodeResponse, error)
 	// Moves one replica of a shard to another node. Returns when the move is scheduled, before it completes. Fails with
-	// PLACEMENT_REFUSED if the move is not allowed.
+	// PLACEMENT_REFUSED if the move is not allowed. From feature level 14, it also pins the shard.
 	MoveShard(context.Context, *MoveShardRequest) (*MoveShardResponse, error)
 	// Sets the replication factor of all shards in this region, including mirrored shards. Replica sets are adjusted one
 	// node at a time.
 	SetReplication(context.Context, *SetReplicationRequest) (*SetReplicationResponse, error)
+	// Returns the state of automatic balancing in this region, and each node's load. Not implemented before release
+	// 0.4.0.
+	GetBalance(context.Context, *GetBalanceRequest) (*GetBalanceResponse, error)
+	// Pauses or resumes automatic balancing in this region, or unpins its shards. Idempotent. Requires feature level 14.
+	UpdateBalance(context.Context, *UpdateBalanceRequest) (*UpdateBalanceResponse, error)
 	// Restores a region that has lost a majority of its nodes, by starting its next incarnation. Can be sent to any node.
 	RestoreRegion(context.Context, *RestoreRegionRequest) (*RestoreRegionResponse, error)
 	// Restores this region's shards that have lost a majority of their replicas, or have too few undamaged ones. Returns
@@ -461,6 +493,12 @@ func (UnimplementedClusterServiceServer) MoveShard(context.Context, *MoveShardRe
 }
 func (UnimplementedClusterServiceServer) SetReplication(context.Context, *SetReplicationRequest) (*SetReplicationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetReplication not implemented")
+}
+func (UnimplementedClusterServiceServer) GetBalance(context.Context, *GetBalanceRequest) (*GetBalanceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetBalance not implemented")
+}
+func (UnimplementedClusterServiceServer) UpdateBalance(context.Context, *UpdateBalanceRequest) (*UpdateBalanceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method UpdateBalance not implemented")
 }
 func (UnimplementedClusterServiceServer) RestoreRegion(context.Context, *RestoreRegionRequest) (*RestoreRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RestoreRegion not implemented")
@@ -776,6 +814,42 @@ func _ClusterService_SetReplication_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _ClusterService_GetBalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetBalanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).GetBalance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_GetBalance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).GetBalance(ctx, req.(*GetBalanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _ClusterService_UpdateBalance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(UpdateBalanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServiceServer).UpdateBalance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: ClusterService_UpdateBalance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServiceServer).UpdateBalance(ctx, req.(*UpdateBalanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _ClusterService_RestoreRegion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RestoreRegionRequest)
 	if err := dec(in); err != nil {
@@ -914,6 +988,14 @@ var ClusterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetReplication",
 			Handler:    _ClusterService_SetReplication_Handler,
+		},
+		{
+			MethodName: "GetBalance",
+			Handler:    _ClusterService_GetBalance_Handler,
+		},
+		{
+			MethodName: "UpdateBalance",
+			Handler:    _ClusterService_UpdateBalance_Handler,
 		},
 		{
 			MethodName: "RestoreRegion",

@@ -1120,7 +1120,7 @@ type StreamSettings struct {
 	DeadLettersOf string `protobuf:"bytes,47,opt,name=dead_letters_of,json=deadLettersOf,proto3" json:"dead_letters_of,omitempty"`
 	// Makes the stream a home stream or an ordered stream. Can be set only in `CreateStream`, which accepts an existing
 	// stream of the same kind wherever its home is now. `UpdateStream` rejects other values than the current ones; use
-	// `TopologyService.MoveHome`.
+	// `TopologyService.MoveHome` or `TopologyService.ConvertStream`.
 	// Requires feature level 13. Nodes older than release 0.3.0 ignore the field, so check `Stream.home`.
 	Home          *HomeSettings `protobuf:"bytes,55,opt,name=home,proto3" json:"home,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -23,6 +23,62 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// Which regions write a stream, and whether they share one order. See `HomeSettings`.
+type StreamKind int32
+
+const (
+	StreamKind_STREAM_KIND_UNSPECIFIED StreamKind = 0
+	// Every region writes, and orders only its own events.
+	StreamKind_STREAM_KIND_ORDINARY StreamKind = 1
+	// One region writes.
+	StreamKind_STREAM_KIND_HOME StreamKind = 2
+	// Every region writes, and a majority decides one order.
+	StreamKind_STREAM_KIND_ORDERED StreamKind = 3
+)
+
+// Enum value maps for StreamKind.
+var (
+	StreamKind_name = map[int32]string{
+		0: "STREAM_KIND_UNSPECIFIED",
+		1: "STREAM_KIND_ORDINARY",
+		2: "STREAM_KIND_HOME",
+		3: "STREAM_KIND_ORDERED",
+	}
+	StreamKind_value = map[string]int32{
+		"STREAM_KIND_UNSPECIFIED": 0,
+		"STREAM_KIND_ORDINARY":    1,
+		"STREAM_KIND_HOME":        2,
+		"STREAM_KIND_ORDERED":     3,
+	}
+)
+
+func (x StreamKind) Enum() *StreamKind {
+	p := new(StreamKind)
+	*p = x
+	return p
+}
+
+func (x StreamKind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StreamKind) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_topology_proto_enumTypes[0].Descriptor()
+}
+
+func (StreamKind) Type() protoreflect.EnumType {
+	return &file_meridian_v1_topology_proto_enumTypes[0]
+}
+
+func (x StreamKind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StreamKind.Descriptor instead.
+func (StreamKind) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{0}
+}
+
 // The kind of object.
 type LeftBehind_Kind int32
 
@@ -63,11 +119,11 @@ func (x LeftBehind_Kind) String() string {
 }
 
 func (LeftBehind_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_topology_proto_enumTypes[0].Descriptor()
+	return file_meridian_v1_topology_proto_enumTypes[1].Descriptor()
 }
 
 func (LeftBehind_Kind) Type() protoreflect.EnumType {
-	return &file_meridian_v1_topology_proto_enumTypes[0]
+	return &file_meridian_v1_topology_proto_enumTypes[1]
 }
 
 func (x LeftBehind_Kind) Number() protoreflect.EnumNumber {
@@ -76,7 +132,7 @@ func (x LeftBehind_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LeftBehind_Kind.Descriptor instead.
 func (LeftBehind_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{21, 0}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{23, 0}
 }
 
 // Request message for `AddRegion`.
@@ -1347,6 +1403,124 @@ func (x *MoveHomeResponse) GetChanged() bool {
 	return false
 }
 
+// Request message for `ConvertStream`.
+type ConvertStreamRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// The new kind. A stream cannot become ordinary again.
+	Kind StreamKind `protobuf:"varint,2,opt,name=kind,proto3,enum=meridian.v1.StreamKind" json:"kind,omitempty"`
+	// Name of an ordinary stream's first home, whose events come first and keep their Kafka offsets. Required if the stream
+	// has several regions. For a stream that has a home, it must be empty or name that home.
+	Home          string `protobuf:"bytes,3,opt,name=home,proto3" json:"home,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConvertStreamRequest) Reset() {
+	*x = ConvertStreamRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConvertStreamRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConvertStreamRequest) ProtoMessage() {}
+
+func (x *ConvertStreamRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConvertStreamRequest.ProtoReflect.Descriptor instead.
+func (*ConvertStreamRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ConvertStreamRequest) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *ConvertStreamRequest) GetKind() StreamKind {
+	if x != nil {
+		return x.Kind
+	}
+	return StreamKind_STREAM_KIND_UNSPECIFIED
+}
+
+func (x *ConvertStreamRequest) GetHome() string {
+	if x != nil {
+		return x.Home
+	}
+	return ""
+}
+
+// Response message for `ConvertStream`.
+type ConvertStreamResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *Stream                `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// False if the stream already had this kind.
+	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConvertStreamResponse) Reset() {
+	*x = ConvertStreamResponse{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConvertStreamResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConvertStreamResponse) ProtoMessage() {}
+
+func (x *ConvertStreamResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConvertStreamResponse.ProtoReflect.Descriptor instead.
+func (*ConvertStreamResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ConvertStreamResponse) GetStream() *Stream {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *ConvertStreamResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
 // Request message for `FailOverRegion`.
 type FailOverRegionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1364,7 +1538,7 @@ type FailOverRegionRequest struct {
 
 func (x *FailOverRegionRequest) Reset() {
 	*x = FailOverRegionRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[19]
+	mi := &file_meridian_v1_topology_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1550,7 @@ func (x *FailOverRegionRequest) String() string {
 func (*FailOverRegionRequest) ProtoMessage() {}
 
 func (x *FailOverRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[19]
+	mi := &file_meridian_v1_topology_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1563,7 @@ func (x *FailOverRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailOverRegionRequest.ProtoReflect.Descriptor instead.
 func (*FailOverRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FailOverRegionRequest) GetFrom() string {
@@ -1458,7 +1632,7 @@ type FailOverRegionResponse struct {
 
 func (x *FailOverRegionResponse) Reset() {
 	*x = FailOverRegionResponse{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[20]
+	mi := &file_meridian_v1_topology_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1644,7 @@ func (x *FailOverRegionResponse) String() string {
 func (*FailOverRegionResponse) ProtoMessage() {}
 
 func (x *FailOverRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[20]
+	mi := &file_meridian_v1_topology_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1657,7 @@ func (x *FailOverRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailOverRegionResponse.ProtoReflect.Descriptor instead.
 func (*FailOverRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FailOverRegionResponse) GetForced() bool {
@@ -1599,7 +1773,7 @@ type LeftBehind struct {
 
 func (x *LeftBehind) Reset() {
 	*x = LeftBehind{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	mi := &file_meridian_v1_topology_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1611,7 +1785,7 @@ func (x *LeftBehind) String() string {
 func (*LeftBehind) ProtoMessage() {}
 
 func (x *LeftBehind) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	mi := &file_meridian_v1_topology_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1624,7 +1798,7 @@ func (x *LeftBehind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeftBehind.ProtoReflect.Descriptor instead.
 func (*LeftBehind) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *LeftBehind) GetKind() LeftBehind_Kind {
@@ -1668,7 +1842,7 @@ type FailBackRegionRequest struct {
 
 func (x *FailBackRegionRequest) Reset() {
 	*x = FailBackRegionRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	mi := &file_meridian_v1_topology_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1680,7 +1854,7 @@ func (x *FailBackRegionRequest) String() string {
 func (*FailBackRegionRequest) ProtoMessage() {}
 
 func (x *FailBackRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	mi := &file_meridian_v1_topology_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1693,7 +1867,7 @@ func (x *FailBackRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailBackRegionRequest.ProtoReflect.Descriptor instead.
 func (*FailBackRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FailBackRegionRequest) GetRegion() string {
@@ -1723,7 +1897,7 @@ type FailBackRegionResponse struct {
 
 func (x *FailBackRegionResponse) Reset() {
 	*x = FailBackRegionResponse{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[23]
+	mi := &file_meridian_v1_topology_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1735,7 +1909,7 @@ func (x *FailBackRegionResponse) String() string {
 func (*FailBackRegionResponse) ProtoMessage() {}
 
 func (x *FailBackRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[23]
+	mi := &file_meridian_v1_topology_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1748,7 +1922,7 @@ func (x *FailBackRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailBackRegionResponse.ProtoReflect.Descriptor instead.
 func (*FailBackRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FailBackRegionResponse) GetTransfers() []*RegionTransfer {
@@ -1778,7 +1952,7 @@ type RegionTransfer struct {
 
 func (x *RegionTransfer) Reset() {
 	*x = RegionTransfer{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[24]
+	mi := &file_meridian_v1_topology_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1790,7 +1964,7 @@ func (x *RegionTransfer) String() string {
 func (*RegionTransfer) ProtoMessage() {}
 
 func (x *RegionTransfer) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[24]
+	mi := &file_meridian_v1_topology_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1803,7 +1977,7 @@ func (x *RegionTransfer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionTransfer.ProtoReflect.Descriptor instead.
 func (*RegionTransfer) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RegionTransfer) GetFrom() string {
@@ -1839,7 +2013,7 @@ type HomeMove struct {
 
 func (x *HomeMove) Reset() {
 	*x = HomeMove{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[25]
+	mi := &file_meridian_v1_topology_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1851,7 +2025,7 @@ func (x *HomeMove) String() string {
 func (*HomeMove) ProtoMessage() {}
 
 func (x *HomeMove) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[25]
+	mi := &file_meridian_v1_topology_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1864,7 +2038,7 @@ func (x *HomeMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeMove.ProtoReflect.Descriptor instead.
 func (*HomeMove) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *HomeMove) GetStream() *StreamRef {
@@ -1998,6 +2172,13 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x13_automatic_failover\"Y\n" +
 	"\x10MoveHomeResponse\x12+\n" +
 	"\x06stream\x18\x01 \x01(\v2\x13.meridian.v1.StreamR\x06stream\x12\x18\n" +
+	"\achanged\x18\x02 \x01(\bR\achanged\"\x87\x01\n" +
+	"\x14ConvertStreamRequest\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12+\n" +
+	"\x04kind\x18\x02 \x01(\x0e2\x17.meridian.v1.StreamKindR\x04kind\x12\x12\n" +
+	"\x04home\x18\x03 \x01(\tR\x04home\"^\n" +
+	"\x15ConvertStreamResponse\x12+\n" +
+	"\x06stream\x18\x01 \x01(\v2\x13.meridian.v1.StreamR\x06stream\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\bR\achanged\"j\n" +
 	"\x15FailOverRegionRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
@@ -2050,7 +2231,13 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x05error\x18\x02 \x01(\tR\x05error\x12\x14\n" +
 	"\x05group\x18\x03 \x01(\tR\x05group\x12\x18\n" +
 	"\apending\x18\x04 \x01(\bR\apending\x12/\n" +
-	"\x13awaits_transactions\x18\x05 \x01(\bR\x12awaitsTransactions2\xbf\v\n" +
+	"\x13awaits_transactions\x18\x05 \x01(\bR\x12awaitsTransactions*r\n" +
+	"\n" +
+	"StreamKind\x12\x1b\n" +
+	"\x17STREAM_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14STREAM_KIND_ORDINARY\x10\x01\x12\x14\n" +
+	"\x10STREAM_KIND_HOME\x10\x02\x12\x17\n" +
+	"\x13STREAM_KIND_ORDERED\x10\x032\xf0\f\n" +
 	"\x0fTopologyService\x12\xaa\x01\n" +
 	"\tAddRegion\x12\x1d.meridian.v1.AddRegionRequest\x1a\x1e.meridian.v1.AddRegionResponse\"^ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$D\n" +
 	"\rregion {name}\x12\bfounders\x1a\x06shards\x1a\x0fhistory_from_ms\x1a\awitness\x1a\areplace\x12\x9b\x01\n" +
@@ -2060,7 +2247,9 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\rregion {name}\x1a\x0fdiscard_history\x1a\x06cancel\x1a\x05force\x12l\n" +
 	"\x10GetRegionRemoval\x12$.meridian.v1.GetRegionRemovalRequest\x1a\x1a.meridian.v1.RegionRemoval\"\x16ڑ$\x12\x12\aoperate\x1a\acluster\x12\xb6\x01\n" +
 	"\bMoveHome\x12\x1c.meridian.v1.MoveHomeRequest\x1a\x1d.meridian.v1.MoveHomeResponse\"mڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$M\n" +
-	"\x1f{stream.tenant}/{stream.stream}\x1a\x06region\x1a\x05force\x1a\x12automatic_failover*\achanged\x12\xa1\x01\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x1a\x06region\x1a\x05force\x1a\x12automatic_failover*\achanged\x12\xae\x01\n" +
+	"\rConvertStream\x12!.meridian.v1.ConvertStreamRequest\x1a\".meridian.v1.ConvertStreamResponse\"Vڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$6\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x12\x04kind\x1a\x04home*\achanged\x12\xa1\x01\n" +
 	"\x0eFailOverRegion\x12\".meridian.v1.FailOverRegionRequest\x1a#.meridian.v1.FailOverRegionResponse\"Fڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$,\n" +
 	"\rregion {from}\x12\x02to\x1a\x05force\x1a\adry_run*\achanged\x12\x98\x01\n" +
 	"\x0eFailBackRegion\x12\".meridian.v1.FailBackRegionRequest\x1a#.meridian.v1.FailBackRegionResponse\"=ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$#\n" +
@@ -2082,96 +2271,104 @@ func file_meridian_v1_topology_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_topology_proto_rawDescData
 }
 
-var file_meridian_v1_topology_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_meridian_v1_topology_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_meridian_v1_topology_proto_goTypes = []any{
-	(LeftBehind_Kind)(0),                // 0: meridian.v1.LeftBehind.Kind
-	(*AddRegionRequest)(nil),            // 1: meridian.v1.AddRegionRequest
-	(*AddRegionResponse)(nil),           // 2: meridian.v1.AddRegionResponse
-	(*SetShardCountRequest)(nil),        // 3: meridian.v1.SetShardCountRequest
-	(*SetShardCountResponse)(nil),       // 4: meridian.v1.SetShardCountResponse
-	(*RemoveRegionRequest)(nil),         // 5: meridian.v1.RemoveRegionRequest
-	(*GetRegionRemovalRequest)(nil),     // 6: meridian.v1.GetRegionRemovalRequest
-	(*RegionRemoval)(nil),               // 7: meridian.v1.RegionRemoval
-	(*RemovalLosses)(nil),               // 8: meridian.v1.RemovalLosses
-	(*LaneLoss)(nil),                    // 9: meridian.v1.LaneLoss
-	(*ListRegionsRequest)(nil),          // 10: meridian.v1.ListRegionsRequest
-	(*ListRegionsResponse)(nil),         // 11: meridian.v1.ListRegionsResponse
-	(*RegionStatus)(nil),                // 12: meridian.v1.RegionStatus
-	(*ExcludedCommitPart)(nil),          // 13: meridian.v1.ExcludedCommitPart
-	(*ListExcludedCommitsRequest)(nil),  // 14: meridian.v1.ListExcludedCommitsRequest
-	(*ListExcludedCommitsResponse)(nil), // 15: meridian.v1.ListExcludedCommitsResponse
-	(*ReadExcludedCommitRequest)(nil),   // 16: meridian.v1.ReadExcludedCommitRequest
-	(*ReadExcludedCommitResponse)(nil),  // 17: meridian.v1.ReadExcludedCommitResponse
-	(*MoveHomeRequest)(nil),             // 18: meridian.v1.MoveHomeRequest
-	(*MoveHomeResponse)(nil),            // 19: meridian.v1.MoveHomeResponse
-	(*FailOverRegionRequest)(nil),       // 20: meridian.v1.FailOverRegionRequest
-	(*FailOverRegionResponse)(nil),      // 21: meridian.v1.FailOverRegionResponse
-	(*LeftBehind)(nil),                  // 22: meridian.v1.LeftBehind
-	(*FailBackRegionRequest)(nil),       // 23: meridian.v1.FailBackRegionRequest
-	(*FailBackRegionResponse)(nil),      // 24: meridian.v1.FailBackRegionResponse
-	(*RegionTransfer)(nil),              // 25: meridian.v1.RegionTransfer
-	(*HomeMove)(nil),                    // 26: meridian.v1.HomeMove
-	(*Region)(nil),                      // 27: meridian.v1.Region
-	(*Consequence)(nil),                 // 28: meridian.v1.Consequence
-	(*Backlog)(nil),                     // 29: meridian.v1.Backlog
-	(*Lane)(nil),                        // 30: meridian.v1.Lane
-	(*StreamRef)(nil),                   // 31: meridian.v1.StreamRef
-	(*Origin)(nil),                      // 32: meridian.v1.Origin
-	(*Batch)(nil),                       // 33: meridian.v1.Batch
-	(*Stream)(nil),                      // 34: meridian.v1.Stream
+	(StreamKind)(0),                     // 0: meridian.v1.StreamKind
+	(LeftBehind_Kind)(0),                // 1: meridian.v1.LeftBehind.Kind
+	(*AddRegionRequest)(nil),            // 2: meridian.v1.AddRegionRequest
+	(*AddRegionResponse)(nil),           // 3: meridian.v1.AddRegionResponse
+	(*SetShardCountRequest)(nil),        // 4: meridian.v1.SetShardCountRequest
+	(*SetShardCountResponse)(nil),       // 5: meridian.v1.SetShardCountResponse
+	(*RemoveRegionRequest)(nil),         // 6: meridian.v1.RemoveRegionRequest
+	(*GetRegionRemovalRequest)(nil),     // 7: meridian.v1.GetRegionRemovalRequest
+	(*RegionRemoval)(nil),               // 8: meridian.v1.RegionRemoval
+	(*RemovalLosses)(nil),               // 9: meridian.v1.RemovalLosses
+	(*LaneLoss)(nil),                    // 10: meridian.v1.LaneLoss
+	(*ListRegionsRequest)(nil),          // 11: meridian.v1.ListRegionsRequest
+	(*ListRegionsResponse)(nil),         // 12: meridian.v1.ListRegionsResponse
+	(*RegionStatus)(nil),                // 13: meridian.v1.RegionStatus
+	(*ExcludedCommitPart)(nil),          // 14: meridian.v1.ExcludedCommitPart
+	(*ListExcludedCommitsRequest)(nil),  // 15: meridian.v1.ListExcludedCommitsRequest
+	(*ListExcludedCommitsResponse)(nil), // 16: meridian.v1.ListExcludedCommitsResponse
+	(*ReadExcludedCommitRequest)(nil),   // 17: meridian.v1.ReadExcludedCommitRequest
+	(*ReadExcludedCommitResponse)(nil),  // 18: meridian.v1.ReadExcludedCommitResponse
+	(*MoveHomeRequest)(nil),             // 19: meridian.v1.MoveHomeRequest
+	(*MoveHomeResponse)(nil),            // 20: meridian.v1.MoveHomeResponse
+	(*ConvertStreamRequest)(nil),        // 21: meridian.v1.ConvertStreamRequest
+	(*ConvertStreamResponse)(nil),       // 22: meridian.v1.ConvertStreamResponse
+	(*FailOverRegionRequest)(nil),       // 23: meridian.v1.FailOverRegionRequest
+	(*FailOverRegionResponse)(nil),      // 24: meridian.v1.FailOverRegionResponse
+	(*LeftBehind)(nil),                  // 25: meridian.v1.LeftBehind
+	(*FailBackRegionRequest)(nil),       // 26: meridian.v1.FailBackRegionRequest
+	(*FailBackRegionResponse)(nil),      // 27: meridian.v1.FailBackRegionResponse
+	(*RegionTransfer)(nil),              // 28: meridian.v1.RegionTransfer
+	(*HomeMove)(nil),                    // 29: meridian.v1.HomeMove
+	(*Region)(nil),                      // 30: meridian.v1.Region
+	(*Consequence)(nil),                 // 31: meridian.v1.Consequence
+	(*Backlog)(nil),                     // 32: meridian.v1.Backlog
+	(*Lane)(nil),                        // 33: meridian.v1.Lane
+	(*StreamRef)(nil),                   // 34: meridian.v1.StreamRef
+	(*Origin)(nil),                      // 35: meridian.v1.Origin
+	(*Batch)(nil),                       // 36: meridian.v1.Batch
+	(*Stream)(nil),                      // 37: meridian.v1.Stream
 }
 var file_meridian_v1_topology_proto_depIdxs = []int32{
-	27, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
-	27, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
-	8,  // 2: meridian.v1.RegionRemoval.losses:type_name -> meridian.v1.RemovalLosses
-	9,  // 3: meridian.v1.RemovalLosses.lanes:type_name -> meridian.v1.LaneLoss
-	28, // 4: meridian.v1.RemovalLosses.consequences:type_name -> meridian.v1.Consequence
-	12, // 5: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
-	27, // 6: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
-	29, // 7: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
-	30, // 8: meridian.v1.ExcludedCommitPart.lane:type_name -> meridian.v1.Lane
-	31, // 9: meridian.v1.ListExcludedCommitsRequest.stream:type_name -> meridian.v1.StreamRef
-	13, // 10: meridian.v1.ListExcludedCommitsResponse.parts:type_name -> meridian.v1.ExcludedCommitPart
-	32, // 11: meridian.v1.ListExcludedCommitsResponse.incomplete_origins:type_name -> meridian.v1.Origin
-	31, // 12: meridian.v1.ReadExcludedCommitRequest.stream:type_name -> meridian.v1.StreamRef
-	13, // 13: meridian.v1.ReadExcludedCommitRequest.part:type_name -> meridian.v1.ExcludedCommitPart
-	33, // 14: meridian.v1.ReadExcludedCommitResponse.batches:type_name -> meridian.v1.Batch
-	31, // 15: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
-	34, // 16: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
-	26, // 17: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
-	26, // 18: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
-	22, // 19: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
-	26, // 20: meridian.v1.FailOverRegionResponse.tenant_moves:type_name -> meridian.v1.HomeMove
-	0,  // 21: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
-	25, // 22: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
-	21, // 23: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
-	31, // 24: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
-	1,  // 25: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
-	3,  // 26: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
-	5,  // 27: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
-	6,  // 28: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
-	18, // 29: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
-	20, // 30: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
-	23, // 31: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
-	14, // 32: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
-	16, // 33: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
-	10, // 34: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
-	2,  // 35: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
-	4,  // 36: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
-	7,  // 37: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
-	7,  // 38: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
-	19, // 39: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
-	21, // 40: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
-	24, // 41: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
-	15, // 42: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
-	17, // 43: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
-	11, // 44: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
-	35, // [35:45] is the sub-list for method output_type
-	25, // [25:35] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	30, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
+	30, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
+	9,  // 2: meridian.v1.RegionRemoval.losses:type_name -> meridian.v1.RemovalLosses
+	10, // 3: meridian.v1.RemovalLosses.lanes:type_name -> meridian.v1.LaneLoss
+	31, // 4: meridian.v1.RemovalLosses.consequences:type_name -> meridian.v1.Consequence
+	13, // 5: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
+	30, // 6: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
+	32, // 7: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
+	33, // 8: meridian.v1.ExcludedCommitPart.lane:type_name -> meridian.v1.Lane
+	34, // 9: meridian.v1.ListExcludedCommitsRequest.stream:type_name -> meridian.v1.StreamRef
+	14, // 10: meridian.v1.ListExcludedCommitsResponse.parts:type_name -> meridian.v1.ExcludedCommitPart
+	35, // 11: meridian.v1.ListExcludedCommitsResponse.incomplete_origins:type_name -> meridian.v1.Origin
+	34, // 12: meridian.v1.ReadExcludedCommitRequest.stream:type_name -> meridian.v1.StreamRef
+	14, // 13: meridian.v1.ReadExcludedCommitRequest.part:type_name -> meridian.v1.ExcludedCommitPart
+	36, // 14: meridian.v1.ReadExcludedCommitResponse.batches:type_name -> meridian.v1.Batch
+	34, // 15: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
+	37, // 16: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
+	34, // 17: meridian.v1.ConvertStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	0,  // 18: meridian.v1.ConvertStreamRequest.kind:type_name -> meridian.v1.StreamKind
+	37, // 19: meridian.v1.ConvertStreamResponse.stream:type_name -> meridian.v1.Stream
+	29, // 20: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
+	29, // 21: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
+	25, // 22: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
+	29, // 23: meridian.v1.FailOverRegionResponse.tenant_moves:type_name -> meridian.v1.HomeMove
+	1,  // 24: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
+	28, // 25: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
+	24, // 26: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
+	34, // 27: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
+	2,  // 28: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
+	4,  // 29: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
+	6,  // 30: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
+	7,  // 31: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
+	19, // 32: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
+	21, // 33: meridian.v1.TopologyService.ConvertStream:input_type -> meridian.v1.ConvertStreamRequest
+	23, // 34: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
+	26, // 35: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
+	15, // 36: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
+	17, // 37: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
+	11, // 38: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
+	3,  // 39: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
+	5,  // 40: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
+	8,  // 41: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
+	8,  // 42: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
+	20, // 43: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
+	22, // 44: meridian.v1.TopologyService.ConvertStream:output_type -> meridian.v1.ConvertStreamResponse
+	24, // 45: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
+	27, // 46: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
+	16, // 47: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
+	18, // 48: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
+	12, // 49: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
+	39, // [39:50] is the sub-list for method output_type
+	28, // [28:39] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }
@@ -2192,8 +2389,8 @@ func file_meridian_v1_topology_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_topology_proto_rawDesc), len(file_meridian_v1_topology_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   26,
+			NumEnums:      2,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

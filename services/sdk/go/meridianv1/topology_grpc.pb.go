@@ -26,6 +26,7 @@ const (
 	TopologyService_RemoveRegion_FullMethodName        = "/meridian.v1.TopologyService/RemoveRegion"
 	TopologyService_GetRegionRemoval_FullMethodName    = "/meridian.v1.TopologyService/GetRegionRemoval"
 	TopologyService_MoveHome_FullMethodName            = "/meridian.v1.TopologyService/MoveHome"
+	TopologyService_ConvertStream_FullMethodName       = "/meridian.v1.TopologyService/ConvertStream"
 	TopologyService_FailOverRegion_FullMethodName      = "/meridian.v1.TopologyService/FailOverRegion"
 	TopologyService_FailBackRegion_FullMethodName      = "/meridian.v1.TopologyService/FailBackRegion"
 	TopologyService_ListExcludedCommits_FullMethodName = "/meridian.v1.TopologyService/ListExcludedCommits"
@@ -70,6 +71,14 @@ type TopologyServiceClient interface {
 	// or if another move is in progress; with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable;
 	// and with DEADLINE_EXCEEDED if the move could not finish, in which case the home stays where it was.
 	MoveHome(ctx context.Context, in *MoveHomeRequest, opts ...grpc.CallOption) (*MoveHomeResponse, error)
+	// Converts a live stream to a home stream or an ordered stream, and returns when the conversion has finished. Cursors
+	// and groups stay valid. Kafka offsets stay, except those of an ordinary stream's events from other regions than
+	// `home`. Idempotent. Requires feature level 14. Not implemented before release 0.4.0.
+	//
+	// Fails with INVALID_ARGUMENT if `kind` is not HOME or ORDERED, or if `home` is needed; with CATALOG_REFUSED if a
+	// region of the stream is unreachable, or if a move or another conversion is in progress; and with DEADLINE_EXCEEDED
+	// if the conversion could not finish.
+	ConvertStream(ctx context.Context, in *ConvertStreamRequest, opts ...grpc.CallOption) (*ConvertStreamResponse, error)
 	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
 	// reachable, and forced if it is not. Then moves the global consumer groups and queues that are active in that region.
 	// A stream or group that cannot be moved is reported, and does not stop other tenants. The groups of a stream whose
@@ -146,6 +155,16 @@ func (c *topologyServiceClient) MoveHome(ctx context.Context, in *MoveHomeReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MoveHomeResponse)
 	err := c.cc.Invoke(ctx, TopologyService_MoveHome_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *topologyServiceClient) ConvertStream(ctx context.Context, in *ConvertStreamRequest, opts ...grpc.CallOption) (*ConvertStreamResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ConvertStreamResponse)
+	err := c.cc.Invoke(ctx, TopologyService_ConvertStream_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -239,6 +258,14 @@ type TopologyServiceServer interface {
 	// or if another move is in progress; with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable;
 	// and with DEADLINE_EXCEEDED if the move could not finish, in which case the home stays where it was.
 	MoveHome(context.Context, *MoveHomeRequest) (*MoveHomeResponse, error)
+	// Converts a live stream to a home stream or an ordered stream, and returns when the conversion has finished. Cursors
+	// and groups stay valid. Kafka offsets stay, except those of an ordinary stream's events from other regions than
+	// `home`. Idempotent. Requires feature level 14. Not implemented before release 0.4.0.
+	//
+	// Fails with INVALID_ARGUMENT if `kind` is not HOME or ORDERED, or if `home` is needed; with CATALOG_REFUSED if a
+	// region of the stream is unreachable, or if a move or another conversion is in progress; and with DEADLINE_EXCEEDED
+	// if the conversion could not finish.
+	ConvertStream(context.Context, *ConvertStreamRequest) (*ConvertStreamResponse, error)
 	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
 	// reachable, and forced if it is not. Then moves the global consumer groups and queues that are active in that region.
 	// A stream or group that cannot be moved is reported, and does not stop other tenants. The groups of a stream whose
@@ -285,6 +312,9 @@ func (UnimplementedTopologyServiceServer) GetRegionRemoval(context.Context, *Get
 }
 func (UnimplementedTopologyServiceServer) MoveHome(context.Context, *MoveHomeRequest) (*MoveHomeResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MoveHome not implemented")
+}
+func (UnimplementedTopologyServiceServer) ConvertStream(context.Context, *ConvertStreamRequest) (*ConvertStreamResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ConvertStream not implemented")
 }
 func (UnimplementedTopologyServiceServer) FailOverRegion(context.Context, *FailOverRegionRequest) (*FailOverRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FailOverRegion not implemented")
@@ -412,6 +442,24 @@ func _TopologyService_MoveHome_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _TopologyService_ConvertStream_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ConvertStreamRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServiceServer).ConvertStream(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopologyService_ConvertStream_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServiceServer).ConvertStream(ctx, req.(*ConvertStreamRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _TopologyService_FailOverRegion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(FailOverRegionRequest)
 	if err := dec(in); err != nil {
@@ -528,6 +576,10 @@ var TopologyService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "MoveHome",
 			Handler:    _TopologyService_MoveHome_Handler,
+		},
+		{
+			MethodName: "ConvertStream",
+			Handler:    _TopologyService_ConvertStream_Handler,
 		},
 		{
 			MethodName: "FailOverRegion",

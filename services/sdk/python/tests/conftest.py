@@ -18,7 +18,7 @@ BINARY = os.environ.get("MERIDIAN_BIN")
 
 @pytest.fixture(autouse=True)
 def clean_environment(monkeypatch, tmp_path):
-    for name in ("CLUSTER", "ENDPOINT", "CONTEXT", "API_KEY", "API_KEY_FILE", "TLS_CA", "TLS_CERT", "TLS_KEY"):
+    for name in ("CLUSTER", "ENDPOINT", "CONTEXT", "API_KEY", "API_KEY_FILE", "TLS_CA", "TLS_CERT", "TLS_KEY", "ZONE"):
         monkeypatch.delenv(f"MERIDIAN_{name}", raising=False)
     for name in ("https_proxy", "HTTPS_PROXY", "no_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)

@@ -40,14 +40,14 @@ export interface ClientOptions extends Settings, CallOptions {
 /** Connects and authenticates, so a wrong address, certificate or API key fails here. */
 export async function connect(options: ClientOptions = {}): Promise<Client> {
   if (typeof options !== 'object') throw settingsError('invalid options: expected an object such as { endpoints }');
-  const { endpoints, tenant, credentials } = resolveSettings(options);
+  const { endpoints, tenant, zone, credentials } = resolveSettings(options);
   const transport = new GrpcTransport(new Credentials(credentials, options.logger ?? DEFAULT_LOGGER));
-  return connectWith(transport, endpoints, { ...options, tenant });
+  return connectWith(transport, endpoints, { ...options, tenant, zone });
 }
 
 export async function connectWith(transport: Transport, endpoints: string[], options: ClientOptions): Promise<Client> {
   const retryTimeoutMs = inRange('retryTimeoutMs', options.retryTimeoutMs ?? 30_000, 1, DAY_MS);
-  const cluster = new Cluster(transport, endpoints, options.logger ?? DEFAULT_LOGGER, retryTimeoutMs);
+  const cluster = new Cluster(transport, endpoints, options.logger ?? DEFAULT_LOGGER, retryTimeoutMs, options.zone);
   try {
     if (transport.start) await keepAlive(transport.start());
     const [identity] = await Promise.all([cluster.call(AccessService.method.whoAmI, {}, options), loadTracing()]);

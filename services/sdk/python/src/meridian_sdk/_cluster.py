@@ -15,6 +15,7 @@ from ._nodes import Node, Nodes
 from ._runtime import IoThread, Resource
 from ._settings import Endpoint, Resolved, parse_endpoint
 from ._tokens import TokenCache
+from ._zone import ZoneLocator
 from .errors import ClosedError, MeridianError, SettingsError, UnreachableError, is_transport_error
 from .reasons import Reason
 
@@ -38,6 +39,7 @@ class Cluster(Resource):
     ) -> None:
         self.io, self.retry_timeout, self._dial = io, retry_timeout, dial
         self.nodes = Nodes([Node(endpoint, region) for endpoint, region in settings.endpoints])
+        self.zone = ZoneLocator(self, settings.zone)
         self.resources: set[Resource] = set()
         self.tokens: TokenCache | None = None
         self._tenant = settings.tenant
@@ -70,6 +72,7 @@ class Cluster(Resource):
         self.io.clients.discard(self)
         if self.tokens:
             self.tokens.close()
+        self.zone.close()
         for _, task in self._discoveries.values():
             task.cancel()
         for node in self.nodes.all:
@@ -173,6 +176,8 @@ class Cluster(Resource):
         self.nodes.record_success(node)
         if self.tokens:
             self.tokens.on_success()
+        if node not in self.nodes.all:
+            return
         last = self._discoveries.get(node.region)
         if not self._is_closing and (not last or (running_time() - last[0] >= _DISCOVERY_INTERVAL and last[1].done())):
             self._discoveries[node.region] = running_time(), self.io.spawn(self._discover(node))
@@ -187,18 +192,18 @@ class Cluster(Resource):
             with suppress(MeridianError):
                 # Inherit TLS from the configured endpoint, so that a key meant for TLS is never sent in plaintext.
                 node = Node(parse_endpoint(row.endpoint.split("://")[-1], known.endpoint.is_tls), row.region, row.id)
-                if not self._knows(node):
-                    await self._add_node(node, topology.cluster_uuid)
+                # Another discovery can add the node during the probe.
+                if not self._knows(node) and await self.probe(node, topology.cluster_uuid) and not self._knows(node):
+                    self.nodes.all.append(node)
 
     def _knows(self, node: Node) -> bool:
         return any(other.id == node.id or other.endpoint == node.endpoint for other in self.nodes.all)
 
-    async def _add_node(self, node: Node, cluster_uuid: str) -> None:
+    async def probe(self, node: Node, cluster_uuid: str) -> bool:
         try:
             # Behind a port mapping or a load balancer, the advertised address may lead elsewhere.
             answer = await self.attempt(node, proto.GetTopologyRequest(), _PROBE_TIMEOUT)
-            if (answer.node, answer.cluster_uuid) == (node.id, cluster_uuid) and not self._knows(node):
-                self.nodes.all.append(node)
+            return (answer.node, answer.cluster_uuid) == (node.id, cluster_uuid)
         finally:
             node.disconnect()
 
@@ -227,6 +232,7 @@ class Retries:
             raise error
         nodes = self._cluster.nodes
         nodes.record_failure(node, error)
+        self._cluster.zone.record_failure(node, error)
         if trust_error := nodes.trust_error():
             raise trust_error
         if self._failing_since is None:

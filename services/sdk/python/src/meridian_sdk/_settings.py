@@ -30,6 +30,8 @@ class Settings(TypedDict, total=False):
     """The name of a context from `meridian context create`."""
     region: str | None
     """Selects one region of `cluster`."""
+    zone: str | None
+    """The client's availability zone. Consumers read from a node in it, or from any node while none is reachable."""
     tenant: str | None
     """Defaults to the tenant in which the principal has grants."""
     api_key: str | None
@@ -67,6 +69,7 @@ class Resolved:
     endpoints: list[tuple[Endpoint, str | None]]
     credentials: Credentials
     tenant: str
+    zone: str = ""
 
 
 def parse_endpoint(text: str, is_tls: bool) -> Endpoint:
@@ -131,7 +134,8 @@ def resolve(endpoints: str | Sequence[str] | None, settings: Settings, env: Mapp
                 f"the API key or access token would be sent unencrypted to {endpoint}; use https://, "
                 "or set MERIDIAN_ALLOW_PLAIN_KEY=1 on a trusted network"
             )
-    return Resolved(parsed, credentials, settings.get("tenant") or context.get("tenant", ""))
+    zone = settings.get("zone") or env.get("MERIDIAN_ZONE", "")
+    return Resolved(parsed, credentials, settings.get("tenant") or context.get("tenant", ""), zone)
 
 
 def _credentials(values: Iterable[Any]) -> Credentials:

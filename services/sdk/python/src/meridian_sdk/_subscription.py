@@ -86,10 +86,14 @@ class Subscription:
         retries, repairs = Retries(self._cluster, self._timeout), Retries(self._cluster, self._timeout)
         try:
             self._start.stream.tenant = await self._cluster.tenant()
+            await self._cluster.zone.wait_for_first_lookup()
             while True:
-                node, received = retries.pick(), self._received
+                zone_node = self._cluster.zone.node()
+                node, received = zone_node or retries.pick(), self._received
                 try:
-                    return await self._read(node, retries)
+                    # A latest-by-key subscription stays where it is, because another node would repeat its scan.
+                    if await self._read(node, retries, may_move=not zone_node and not self._start.latest_by_key):
+                        return
                 except MeridianError as error:
                     if self._received > received:
                         repairs.succeed(node)
@@ -108,7 +112,8 @@ class Subscription:
             self.has_ended = True
             self._changed.notify()
 
-    async def _read(self, node: Node, retries: Retries) -> None:
+    async def _read(self, node: Node, retries: Retries, may_move: bool) -> bool:
+        """Returns true once the subscription is complete, or false if it should move to the client's zone."""
         request = proto.SubscribeRequest(start=self._start)
         request.start.max_message_bytes = MAX_MESSAGE_BYTES
         if self.origin:
@@ -126,7 +131,9 @@ class Subscription:
                     retries.succeed(node)
                 self._on_response(response)
                 if response.mark.caught_up and self._until_caught_up:
-                    return
+                    return True
+                if may_move and self._cluster.zone.node():
+                    return False
 
     def _on_response(self, response: proto.SubscribeResponse) -> None:
         kind = response.WhichOneof("response")

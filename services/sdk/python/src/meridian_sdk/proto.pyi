@@ -512,7 +512,8 @@ class Node(Message):
     joining: bool
     cut_off: bool
     replaces: int
-    def __init__(self, *, id: int | None = ..., region: str | None = ..., endpoint: str | None = ..., disk_uuid: str | None = ..., draining: bool | None = ..., live: bool | None = ..., joined: bool | None = ..., unreached: Iterable[UnreachedAddress] | None = ..., joining: bool | None = ..., cut_off: bool | None = ..., replaces: int | None = ...) -> None: ...
+    zone: str
+    def __init__(self, *, id: int | None = ..., region: str | None = ..., endpoint: str | None = ..., disk_uuid: str | None = ..., draining: bool | None = ..., live: bool | None = ..., joined: bool | None = ..., unreached: Iterable[UnreachedAddress] | None = ..., joining: bool | None = ..., cut_off: bool | None = ..., replaces: int | None = ..., zone: str | None = ...) -> None: ...
 
 class Header(Message):
     key: str

@@ -17,3 +17,4 @@ mod support;
 mod tls;
 mod vectors;
 mod wakeups;
+mod zones;

@@ -35,12 +35,15 @@ export interface Settings extends CredentialSettings {
   region?: string | undefined;
   /** The tenant that owns the streams. The default is the principal's own. */
   tenant?: string | undefined;
+  /** The client's availability zone. Consumers read from a node in it, or from any node while none is reachable. */
+  zone?: string | undefined;
 }
 
 export interface ResolvedSettings {
   /** The scheme, host and port of each node. */
   endpoints: string[];
   tenant: string | undefined;
+  zone: string | undefined;
   credentials: CredentialSettings;
 }
 
@@ -96,7 +99,8 @@ export function resolveSettings(options: Settings, environment: Environment = pr
       throw settingsError(`cannot send the API key or access token to ${url} unencrypted; ${remedy}`);
     }
   }
-  return { endpoints: urls, tenant: settings.tenant ?? context.tenant, credentials };
+  const zone = settings.zone ?? env.MERIDIAN_ZONE;
+  return { endpoints: urls, tenant: settings.tenant ?? context.tenant, zone, credentials };
 }
 
 function credentialsOf(files: CredentialFiles, dir = '.'): CredentialSettings {

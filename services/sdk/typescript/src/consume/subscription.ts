@@ -95,8 +95,11 @@ export class Reader<V> {
   /** Yields responses until the signal aborts. `select` must resume after the responses that were yielded. */
   async *responses(select: () => Selection, signal: AbortSignal): AsyncGenerator<Response> {
     const retrier = new Retrier(this.cluster, this.retryTimeoutMs);
+    const { zone } = this.cluster;
+    if (zone) await zone.waitForFirstLookup();
     for (let missing = 0; !signal.aborted;) {
-      const [node, selection] = [this.cluster.pick(), select()];
+      const zoneNode = zone?.node();
+      const [node, selection] = [zoneNode ?? this.cluster.pick(), select()];
       const call = this.cluster.open(node, EventService.method.subscribe, signal);
       try {
         const limits = { creditBytes: this.#creditBytes, maxMessageBytes: BigInt(MAX_MESSAGE_BYTES) };
@@ -117,6 +120,8 @@ export class Reader<V> {
           if (response.case === 'mark') this.#stalls.report(response.value.stalled);
           if (response.case === 'mark' && response.value.warning) this.cluster.logger.warn(response.value.warning);
           yield response;
+          // A latest-by-key subscription stays where it is, because another node would repeat its scan.
+          if (!zoneNode && !selection.latestByKey && zone?.node()) break;
           if (response.case === 'events') used += response.value.creditBytes;
           if (used * 4n < this.#creditBytes) continue;
           call.send({ request: { case: 'credit', value: { bytes: used } } });

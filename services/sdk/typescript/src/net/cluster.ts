@@ -17,6 +17,7 @@ import { backoff, DAY_MS, keepAlive, now, sleep, Timer } from '../time.js';
 import { Call, type RequestOf, type ResponseOf } from './call.js';
 import { ATTEMPT_TIMEOUT_MS, attemptTimeout, type Deadline } from './deadline.js';
 import type { Transport } from './transport.js';
+import { ZoneLocator } from './zone.js';
 
 const TOPOLOGY_TIMEOUT_MS = 5000;
 const DISCOVERY_INTERVAL_MS = 60_000;
@@ -47,6 +48,7 @@ export class Cluster {
   readonly nodes: Node[];
   /** The first configured node. */
   readonly first: Node;
+  readonly zone: ZoneLocator | undefined;
   tenant = '';
   isClosed = false;
   #current: Node;
@@ -58,7 +60,9 @@ export class Cluster {
     readonly endpoints: string[],
     readonly logger: Logger,
     readonly retryTimeoutMs: number,
+    zone?: string,
   ) {
+    this.zone = zone ? new ZoneLocator(this, zone) : undefined;
     this.first = this.#current = new Node(endpoints[0] ?? '');
     this.nodes = [this.first, ...endpoints.slice(1).map((endpoint) => new Node(endpoint))];
   }
@@ -98,6 +102,7 @@ export class Cluster {
   recordFailure(node: Node, error: MeridianError): void {
     // Every node would give the same answer, and an expired token must not cause a failover.
     if (error.reason === 'UNAUTHENTICATED') return;
+    this.zone?.recordFailure(node);
     node.lastError = error;
     if (error instanceof Interruption && node.failures === 0) {
       if (now() - (node.interruptedAt ??= now()) < INTERRUPTION_GRACE_MS) return;
@@ -182,6 +187,14 @@ export class Cluster {
     return node.region ?? (await this.topology(node, signal)).region;
   }
 
+  /** Returns a node for an advertised address, unless a port mapping or a load balancer makes it lead elsewhere. */
+  async probe(from: Node, row: { id: number; endpoint: string }, clusterUuid: string): Promise<Node | undefined> {
+    // Inherit the scheme, so that an API key meant for TLS is never sent in plaintext.
+    const node = new Node(`${new URL(from.endpoint).protocol}//${addressOf(row.endpoint)}`);
+    const seen = await this.topology(node);
+    return seen.node === row.id && seen.clusterUuid === clusterUuid ? node : undefined;
+  }
+
   close(): void {
     this.isClosed = true;
     this.transport.close();
@@ -194,11 +207,8 @@ export class Cluster {
     const probes = nodes
       .filter((row) => row.region === region && !isKnown(row.id))
       .map(async (row) => {
-        // Inherit the scheme, so that an API key meant for TLS is never sent in plaintext.
-        const node = new Node(`${new URL(from.endpoint).protocol}//${addressOf(row.endpoint)}`);
-        // Behind a port mapping or a load balancer, the advertised address may lead elsewhere.
-        const seen = await this.topology(node);
-        if (seen.node === row.id && seen.clusterUuid === clusterUuid && !isKnown(row.id)) this.nodes.push(node);
+        const node = await this.probe(from, row, clusterUuid);
+        if (node && !isKnown(row.id)) this.nodes.push(node);
       });
     await Promise.allSettled(probes);
   }

@@ -44,6 +44,9 @@ pub struct Faults {
 pub struct Placement {
     /// The client endpoint of each node, by node id.
     pub endpoints: BTreeMap<u32, String>,
+    pub zones: BTreeMap<u32, String>,
+    /// The node that served each subscription.
+    pub subscribed_nodes: Vec<u32>,
     /// (epoch, leader) of each shard.
     pub leaders: BTreeMap<u16, (u32, Option<u32>)>,
     /// The nodes that hold each shard's replicas. A shard without an entry has a replica on every node.

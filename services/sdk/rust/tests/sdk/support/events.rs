@@ -216,6 +216,7 @@ impl EventService for Node {
         }
         let responses = self.bus.service().subscribe(request).await?.into_inner();
         self.control.lock().subscriptions_started += 1;
+        self.control.lock().placement.subscribed_nodes.push(self.id);
         let (control, mut batches) = (self.control.clone(), 0);
         let responses = responses.flat_map(move |mut response| {
             let faults = &mut control.lock().faults;

@@ -164,6 +164,11 @@ public final class Client implements AutoCloseable {
       return set("region", name);
     }
 
+    /** Makes consumers read from a node in this availability zone, or from any node while none is reachable. The default is MERIDIAN_ZONE. */
+    public Builder zone(String name) {
+      return set("zone", name);
+    }
+
     /** Sets the tenant that owns the streams. The default is the tenant in which the principal has grants. */
     public Builder tenant(String name) {
       return set("tenant", name);

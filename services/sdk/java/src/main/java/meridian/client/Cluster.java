@@ -27,6 +27,7 @@ final class Cluster {
   private static final long DISCOVERY_INTERVAL_MS = 60_000;
 
   final Nodes nodes;
+  final ZoneLocator zone;
   final Credentials credentials;
   final String tenant;
   /** The cluster's UUID and bootstrap time. Requests carry it, so that the other side of a split brain rejects them. */
@@ -40,6 +41,7 @@ final class Cluster {
   /** Uses the network unless {@code channels} is set. {@code tokenSource} may be null. */
   Cluster(Settings settings, Callable<String> tokenSource, long retryTimeoutMs, Function<Endpoint, ManagedChannelBuilder<?>> channels) {
     this.nodes = new Nodes(settings.endpoints());
+    this.zone = new ZoneLocator(this, settings.zone());
     this.credentials = new Credentials(settings.credentials(), tokenSource);
     this.tenant = settings.tenant();
     this.retryTimeoutMs = retryTimeoutMs;
@@ -172,18 +174,21 @@ final class Cluster {
     try {
       Topology topology = topology(source);
       for (Node node : nodes.onTopology(source, topology)) {
-        Connection connection = connect(node);
-        var call = connection.unary(GET_TOPOLOGY, GetTopologyRequest.getDefaultInstance(), Connection.PROBE_MS, () -> {});
-        Time.await(call.done, Long.MAX_VALUE);
-        connection.close();
-        Topology other = call.hasResponse ? call.poll() : Topology.getDefaultInstance();
-        if (other.getClusterUuid().equals(topology.getClusterUuid())) {
-          nodes.add(node, other.getNode());
-        }
+        nodes.add(node, probe(node, topology.getClusterUuid()));
       }
     } catch (MeridianException e) {
       Errors.LOG.log(Level.DEBUG, "failed to discover other nodes", e);
     }
+  }
+
+  /** Returns the ID of the node that answers at an advertised address, or 0 if no node of this cluster does. */
+  int probe(Node node, String clusterUuid) {
+    Connection connection = connect(node);
+    var call = connection.unary(GET_TOPOLOGY, GetTopologyRequest.getDefaultInstance(), Connection.PROBE_MS, () -> {});
+    Time.await(call.done, Long.MAX_VALUE);
+    connection.close();
+    Topology answer = call.hasResponse ? call.poll() : Topology.getDefaultInstance();
+    return answer.getClusterUuid().equals(clusterUuid) ? answer.getNode() : 0;
   }
 
   /** Adopts a response's bootstrap ID, unless it names another bootstrap of the same cluster. */

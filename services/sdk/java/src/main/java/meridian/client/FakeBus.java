@@ -116,9 +116,13 @@ public final class FakeBus implements AutoCloseable {
   }
 
   Client client(Map<String, String> credentials, Callable<String> tokenSource, long retryTimeoutMs, ClientInterceptor... interceptors) {
-    Settings settings = new Settings(Map.of(new Endpoint("fake", 0, false), "fake"), "", credentials);
+    Settings settings = new Settings(Map.of(new Endpoint("fake", 0, false), "fake"), "", "", credentials);
+    return client(settings, tokenSource, retryTimeoutMs, interceptors);
+  }
+
+  Client client(Settings settings, Callable<String> tokenSource, long retryTimeoutMs, ClientInterceptor... interceptors) {
     Client client = new Client(new Cluster(settings, tokenSource, retryTimeoutMs,
-        endpoint -> InProcessChannelBuilder.forName(name).intercept(interceptors)), Cluster.NO_DEADLINE);
+        endpoint -> InProcessChannelBuilder.forName(name).overrideAuthority(endpoint.host()).intercept(interceptors)), Cluster.NO_DEADLINE);
     synchronized (this) {
       clients.add(client);
     }

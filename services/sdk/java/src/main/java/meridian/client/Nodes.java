@@ -5,6 +5,7 @@ import java.util.Comparator;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import meridian.v1.subset.Topology;
 
 /** Tracks the health of the known nodes, and selects one for each call. The choice changes only when a node fails. */
@@ -96,9 +97,7 @@ final class Nodes {
     source.region = topology.getRegion();
     List<Node> unknown = new ArrayList<>();
     for (Topology.Node row : topology.getNodesList()) {
-      // A discovered node inherits TLS, so that an API key that is meant for TLS is never sent in plaintext.
-      Node listed = Endpoint.tryParse(row.getEndpoint().replaceFirst("^https?://", ""), source.endpoint.isTls())
-          .map(endpoint -> new Node(endpoint, row.getRegion())).orElse(source);
+      Node listed = advertised(source, row).orElse(source);
       all.stream().filter(node -> node.region == null && node.endpoint.equals(listed.endpoint)).forEach(node -> node.region = listed.region);
       if (row.getRegion().equals(source.region) && all.stream().noneMatch(n -> n.id == row.getId() || n.endpoint.equals(listed.endpoint))) {
         listed.id = row.getId();
@@ -106,6 +105,12 @@ final class Nodes {
       }
     }
     return unknown;
+  }
+
+  /** Returns a listed node if its address is valid. It inherits TLS, so that an API key that is meant for TLS is never sent in plaintext. */
+  static Optional<Node> advertised(Node source, Topology.Node row) {
+    return Endpoint.tryParse(row.getEndpoint().replaceFirst("^https?://", ""), source.endpoint.isTls())
+        .map(endpoint -> new Node(endpoint, row.getRegion()));
   }
 
   /** Adds a discovered node, if its address leads to the expected node. Behind a port mapping or a load balancer it may not. */

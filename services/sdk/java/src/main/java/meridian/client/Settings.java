@@ -14,7 +14,7 @@ import java.util.stream.Stream;
  *
  * @param endpoints the nodes in order of preference, each with its region if that is known, or else an empty string
  */
-record Settings(Map<Endpoint, String> endpoints, String tenant, Map<String, String> credentials) {
+record Settings(Map<Endpoint, String> endpoints, String tenant, String zone, Map<String, String> credentials) {
   /** Marks that the builder has a token source. No variable or file sets it. */
   static final String TOKEN_SOURCE = "token_source";
   private static final List<String> IDENTITY = List.of("tls_cert", "tls_key", "api_key", "api_key_file", TOKEN_SOURCE);
@@ -69,7 +69,8 @@ record Settings(Map<Endpoint, String> endpoints, String tenant, Map<String, Stri
             + "; use https://, or set MERIDIAN_ALLOW_PLAIN_KEY=1 on a trusted network");
       }
     }
-    return new Settings(endpoints, explicit.getOrDefault("tenant", context.getOrDefault("tenant", "")), credentials);
+    String zone = explicit.getOrDefault("zone", variables.getOrDefault("MERIDIAN_ZONE", ""));
+    return new Settings(endpoints, explicit.getOrDefault("tenant", context.getOrDefault("tenant", "")), zone, credentials);
   }
 
   private static String variable(String key) {

@@ -28,6 +28,7 @@ final class Subscription {
   static final int DEFAULT_CREDIT_BYTES = 8 << 20;
   /** Time for which a consumer waits for a deleted stream to be recreated. */
   private static final long RECREATE_TIMEOUT_MS = 2000;
+  private static final long ZONE_POLL_MS = 10;
 
   /** Receives a lane's position after offsets that have no event to return, such as transaction markers and aborted events. */
   ObjLongConsumer<Lane> onSkipped = (key, position) -> {};
@@ -48,6 +49,7 @@ final class Subscription {
   private int stalledTransactions;
   private long resumeAtMs;
   private Node node;
+  private boolean mayMoveToZone;
   private Connection connection;
   private Connection.Call<SubscribeRequest, SubscribeResponse> call;
   private long usedCredit;
@@ -126,6 +128,9 @@ final class Subscription {
   }
 
   private boolean receive() {
+    if (call != null && mayMoveToZone && streamId != 0 && cluster.zone.node() != null) {
+      disconnect();
+    }
     if (call == null && Time.nowMs() >= resumeAtMs) {
       subscribe();
     }
@@ -146,12 +151,19 @@ final class Subscription {
   }
 
   private void subscribe() {
+    if (cluster.zone.awaitsFirstLookup()) {
+      resumeAtMs = Time.nowMs() + ZONE_POLL_MS;
+      return;
+    }
     SubscribeStart.Builder request = start.toBuilder().setMaxMessageBytes(Rpc.MAX_MESSAGE_BYTES);
     if (streamId != 0) {
       request.setStreamId(streamId).setCursor(cursor().encode()).setAcceptsTranslatedCursor(true);
       request.setInitialPurgeGeneration(initialPurgeGeneration);
     }
-    node = cluster.nodes.pick(null);
+    Node zoneNode = cluster.zone.node();
+    node = zoneNode == null ? cluster.nodes.pick(null) : zoneNode;
+    // A latest-by-key subscription stays where it is, because another node would repeat its scan.
+    mayMoveToZone = zoneNode == null && !start.getLatestByKey();
     connection = cluster.connect(node);
     call = connection.stream(SUBSCRIBE, onEvent);
     call.send(SubscribeRequest.newBuilder().setStart(request).build());
@@ -173,6 +185,7 @@ final class Subscription {
       retry.reset();
       throw failure;
     }
+    cluster.zone.onFailure(node, error);
   }
 
   private void handle(SubscribeResponse response) {

@@ -27,6 +27,7 @@ impl ClusterService for Node {
             region: name.into(),
             endpoint: endpoint.clone(),
             live: Some(true),
+            zone: control.placement.zones.get(id).cloned().unwrap_or_default(),
             draining: Some(false),
             ..v1::Node::default()
         });

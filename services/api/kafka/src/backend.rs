@@ -405,6 +405,13 @@ pub struct StreamView {
     pub is_home_region: bool,
     /// The origins of an ordered stream's stored lanes. Empty for other streams.
     pub ordered_lane_origins: Vec<Origin>,
+    /// Has the regional segments of a stream that was converted from an ordinary stream. `writer_regions` then continues
+    /// with the regions of an ordinary stream, whose topics remain as aliases.
+    pub regional_history: Option<Arc<StreamHome>>,
+    /// Whether the stream's kind is being changed.
+    pub is_converting: bool,
+    /// Increases with each step of a move or a conversion.
+    pub write_revision: u64,
 }
 
 /// The topic settings that apply to each produced batch. See [`topic_rules`](crate::topic_rules).

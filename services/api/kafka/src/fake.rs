@@ -127,6 +127,9 @@ impl FakeBackend {
             home: None,
             is_home_region: false,
             ordered_lane_origins: Vec::new(),
+            regional_history: None,
+            is_converting: false,
+            write_revision: 0,
         });
         for partition in (0..partition_count).map(Partition) {
             for origin in [LOCAL_ORIGIN, REMOTE_ORIGIN] {

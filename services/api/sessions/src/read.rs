@@ -653,7 +653,7 @@ async fn current_lane_extents(
     } else {
         MissingOlderEvents::default()
     };
-    let home_revision = state.homes().get(stream_row.id).map_or(0, |home| home.revision);
+    let home_revision = state.homes().write_revision(stream_row.id);
     let (tiers, region) = (state.tiers(), gateway.reads().shard_host().local_origin().region);
     let resolved_extents = futures::stream::iter(extents).map(
         |(

@@ -359,7 +359,10 @@ impl Caller for AuthenticatedNodeBackend {
     }
 
     async fn is_invalid_everywhere(&self, extent: LaneOffsets, offset: Offset) -> bool {
-        if self.session.may_predate_restore(extent.lane, offset) {
+        // A conversion may have given the offset to another region's event.
+        let is_converting = extent.is_end_provisional
+            && !meridian_types::home::StreamHome::is_view_origin(extent.lane.origin);
+        if is_converting || self.session.may_predate_restore(extent.lane, offset) {
             return false;
         }
         (!extent.is_end_provisional && self.session.is_offset_unused(extent.lane, extent.end_offset, offset))

@@ -158,6 +158,9 @@ impl PartitionReadState {
             memory_guard,
             is_loading: _,
         } = result;
+        if batches.iter().any(|batch| self.topic.predates(batch)) {
+            return Err(ResponseError::NotLeaderOrFollower);
+        }
         if self.next_offset < start_offset {
             return Err(ResponseError::OffsetOutOfRange);
         }

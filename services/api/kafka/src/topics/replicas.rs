@@ -28,7 +28,11 @@ pub(crate) fn broker_id(node: NodeId) -> BrokerId {
 /// Returns the lane whose replicas are advertised for a partition.
 pub(crate) fn stored_lane(topic: &Topic, partition: u32) -> Lane {
     let stream = topic.stream();
-    let origin = stream.home.as_ref().map_or(topic.writer_region().origin, |home| home.origin);
+    let origin = stream
+        .home
+        .as_ref()
+        .filter(|_| !topic.is_alias())
+        .map_or(topic.writer_region().origin, |home| home.origin);
     Lane { stream: stream.id, partition: Partition(partition), origin }
 }
 

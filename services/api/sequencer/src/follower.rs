@@ -28,7 +28,7 @@ pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
             let (catalog, local) = (reads.catalog().state(), reads.shard_host().local_origin());
             (order_lanes_revision(&catalog, stream), is_order_under_repair(&catalog, stream, local))
         };
-        if std::mem::replace(&mut known_revision, revision) < revision {
+        if std::mem::replace(&mut known_revision, revision) != revision {
             state.has_read_order_lanes.store(false, Ordering::Relaxed);
             state.last_order_records.lock().clear();
             state.cut_log.clear_cache();
@@ -46,14 +46,16 @@ pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
     }
 }
 
-/// Returns a number that increases whenever a restore or repair may give the offsets of order records to new ones.
-fn order_lanes_revision(catalog: &Catalog, stream: StreamId) -> u32 {
+/// Returns a value that changes whenever a restore or repair may give the offsets of order records to new ones, or a
+/// conversion may number the cuts anew, as it does if the earlier ones ordered no events.
+fn order_lanes_revision(catalog: &Catalog, stream: StreamId) -> (u32, Option<u64>) {
+    let conversion = catalog.homes().former_home(stream).map(|former| former.revision);
     let Some(row) = catalog.stream(stream).filter(|_| catalog.restores().last_shard_restore() > 0) else {
-        return 0;
+        return (0, conversion);
     };
     let shards = catalog.origins_of(row).filter_map(|origin| catalog.shard_of(order_lane(row.id, origin)));
-    shards.map(|shard| catalog.shard_era(shard)).sum::<u32>()
-        + catalog.restores().order_reset_revision(stream)
+    let eras: u32 = shards.map(|shard| catalog.shard_era(shard)).sum();
+    (eras + catalog.restores().order_reset_revision(stream), conversion)
 }
 
 async fn refresh_decided_order(state: &OrderedStreamState, is_paused: bool) -> Result<(), ApiError> {

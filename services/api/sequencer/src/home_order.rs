@@ -24,7 +24,9 @@ pub struct HomeOrder {
     pub home: Arc<StreamHome>,
     quarantined_segments: Vec<usize>,
     /// The cuts that order the frozen segments of a converted stream.
-    pub(crate) frozen_stream: Option<OrderedStream>,
+    pub(crate) frozen_cuts: Option<(OrderedStream, DecidedOrder)>,
+    /// Set if the stream was once an ordinary stream.
+    pub(crate) regional_history: Option<Arc<StreamHome>>,
 }
 
 impl HomeOrder {
@@ -34,13 +36,13 @@ impl HomeOrder {
         Some(Self {
             home: homes.get(stream)?.clone(),
             quarantined_segments: homes.quarantined_segments(stream),
-            frozen_stream: None,
+            frozen_cuts: None,
+            regional_history: homes.regional_history(stream).cloned(),
         })
     }
 
     pub(crate) fn frozen_cuts(&self) -> Option<(&OrderedStream, &DecidedOrder)> {
-        let stream = self.frozen_stream.as_ref()?;
-        Some((stream, stream.state.frozen_order.get()?))
+        self.frozen_cuts.as_ref().map(|(stream, frozen)| (stream, frozen))
     }
 
     /// Renumbers a segment's span, so that it ranks after the spans of all frozen cuts.
@@ -139,7 +141,8 @@ mod tests {
         HomeOrder {
             home: Arc::new(home),
             quarantined_segments: Vec::from_iter(is_quarantined.then_some(2)),
-            frozen_stream: None,
+            frozen_cuts: None,
+            regional_history: None,
         }
     }
 

@@ -3,6 +3,7 @@
 //! (docs/internals/ordered-streams.md).
 
 pub mod backup;
+pub mod conversion;
 mod cut_log;
 mod follower;
 mod home_order;

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_order::Cut;
+use meridian_order::{Cut, add_trailing_holes};
+use meridian_types::home::Segment;
 use meridian_types::{Cursor, Lane, Origin, Partition, StreamId};
 use meridian_wire::parse_origin;
 
@@ -27,10 +28,15 @@ pub(crate) fn add_repair_holes(catalog: &Catalog, stream: StreamId, cut: &mut Ar
 /// Adds all holes to the cut that the home writes after `previous`.
 pub(crate) fn add_holes_to_next_cut(catalog: &Catalog, row: &StreamRow, previous: &Cut, cut: &mut Arc<Cut>) {
     let (stream, loss_count) = (row.id, catalog.restores().order_loss_count(row.id));
-    if loss_count == 0 {
+    let former_home =
+        catalog.homes().former_home(stream).filter(|home| home.segments.iter().any(Segment::is_hole));
+    if loss_count == 0 && former_home.is_none() {
         return;
     }
     let mut previous = Arc::new(previous.clone());
+    if let Some(former_home) = former_home {
+        add_trailing_holes(former_home, Arc::make_mut(&mut previous), Arc::make_mut(cut));
+    }
     add_repair_holes(catalog, stream, &mut previous);
     add_repair_holes(catalog, stream, cut);
     let lane_eras = |partition: Partition| -> u32 {

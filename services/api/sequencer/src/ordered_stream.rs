@@ -60,11 +60,16 @@ impl OrderedStream {
         max_wait: Duration,
         is_enough: impl Fn(&Cut) -> bool,
     ) -> Result<DecidedOrder, ApiError> {
-        if let Some(frozen) = self.state.frozen_order.get() {
-            return Ok(frozen.clone());
+        let catalog = self.state.read_router.catalog().state();
+        if let Some(frozen) = self.state.frozen_order(&catalog) {
+            return Ok(frozen);
         }
-        let _ = timeout(max_wait, self.wait_for_cut(is_enough)).await;
-        let decided = self.decided_order_rx.borrow().clone();
+        // An order from before the last conversion lacks events that readers of the home stream have received.
+        let min_revision = catalog.homes().former_home(self.state.stream).map_or(0, |former| former.revision);
+        let is_current = move |decided: &DecidedOrder| decided.home.revision >= min_revision;
+        let wait = self.wait_for_order(move |decided| is_current(decided) && is_enough(&decided.end_cut));
+        let _ = timeout(max_wait, wait).await;
+        let decided = self.decided_order_rx.borrow().clone().filter(is_current);
         decided.ok_or_else(|| match self.state.stream_row_and_home() {
             Ok((row, _)) => {
                 let message = format!(
@@ -79,11 +84,13 @@ impl OrderedStream {
 
     /// Waits for a decided cut for which `is_enough` holds. Cancel safe.
     pub async fn wait_for_cut(&self, is_enough: impl Fn(&Cut) -> bool) {
+        self.wait_for_order(move |decided| is_enough(&decided.end_cut)).await;
+    }
+
+    async fn wait_for_order(&self, is_enough: impl Fn(&DecidedOrder) -> bool) {
         let mut decided_rx = self.decided_order_rx.clone();
         // This cannot fail, because `self` owns the sender.
-        let _ = decided_rx
-            .wait_for(|decided| decided.as_ref().is_some_and(|decided| is_enough(&decided.end_cut)))
-            .await;
+        let _ = decided_rx.wait_for(|decided| decided.as_ref().is_some_and(&is_enough)).await;
     }
 
     /// Waits until the decided order has advanced since this method last returned. Cancel safe.
@@ -230,6 +237,11 @@ impl OrderedStream {
             let Some(last_deleted) = lane_start.min(ordered_end).0.checked_sub(1).map(Offset) else {
                 continue;
             };
+            if last_deleted < reads.catalog().state().homes().regional_end(Lane { stream, partition, origin })
+            {
+                // In a former ordinary stream, one region's oldest events follow the newest ones of another.
+                continue;
+            }
             let CutSearch { window, stored_at: ordered_at, .. } =
                 self.search_cuts(&decided, |cut| cut.get(origin, partition) > last_deleted).await?;
             let age = Duration::from_millis(reads.clock().now().0.saturating_sub(ordered_at.0));

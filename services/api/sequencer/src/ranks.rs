@@ -13,6 +13,18 @@ pub fn stage_of(span: Span) -> u64 {
     ((span.segment_index as u64 + 1) << 24) | (u64::from(region) << 8) | u64::from(incarnation)
 }
 
+fn regional_end(order: &StreamOrder, lane: Lane) -> Offset {
+    match order {
+        StreamOrder::Home(order) => order
+            .regional_history
+            .as_ref()
+            .map_or(Offset::ZERO, |home| home.regional_end(lane.partition, lane.origin)),
+        StreamOrder::Ordered(stream, _) => {
+            stream.state.read_router.catalog().state().homes().regional_end(lane)
+        }
+    }
+}
+
 /// Looks up ranks. Consecutive batches of a lane share one search of the order.
 pub struct Ranker {
     /// `None` for an ordinary stream, in which only the HLC counts.
@@ -26,7 +38,8 @@ impl Ranker {
         Self { order, lane: Lane::default(), spans: Vec::new() }
     }
 
-    /// Returns the rank of the batch at `offset`. Its stage is 0 if its order is undecided or no longer retained.
+    /// Returns the rank of the batch at `offset`. Its stage is 0 if its order is undecided or no longer retained, or
+    /// if it was written while the stream was an ordinary stream.
     ///
     /// # Errors
     /// The order cannot be read now.
@@ -34,7 +47,8 @@ impl Ranker {
         let Lane { origin, partition, .. } = lane;
         let has_batch =
             |span: &Span| span.origin == origin && (span.lane_start..span.lane_end).contains(&offset);
-        let part = self.order.as_ref().map(|order| order.part(|last| offset < last.get(origin, partition)));
+        let order = self.order.as_ref().filter(|order| offset >= regional_end(order, lane));
+        let part = order.map(|order| order.part(|last| offset < last.get(origin, partition)));
         let span = match part {
             None => None,
             Some(OrderPart::Segments(order)) => {

@@ -80,7 +80,8 @@ impl Sequencer {
         let Some(home) = catalog.homes().home_of_ordered_stream(stream).cloned() else {
             let mut order = HomeOrder::new(&catalog, stream)?;
             if catalog.homes().home_of_cuts(stream).is_some() {
-                order.frozen_stream = Some(self.ordered_stream(stream)?);
+                let handle = self.follow(stream);
+                order.frozen_cuts = handle.state.frozen_order(&catalog).map(|frozen| (handle, frozen));
             }
             return Some(StreamOrder::Home(order));
         };
@@ -91,12 +92,7 @@ impl Sequencer {
     /// Returns a handle to the cuts of an ordered or converted stream, or `None` if the stream has none.
     pub fn ordered_stream(&self, stream: StreamId) -> Option<OrderedStream> {
         let catalog = self.read_router.catalog().state();
-        let home_of_cuts = catalog.homes().home_of_cuts(stream)?;
-        let handle = self.follow(stream);
-        if let Some(home) = catalog.homes().get(stream) {
-            handle.state.frozen_order.get_or_init(|| DecidedOrder::frozen(home_of_cuts.clone(), home));
-        }
-        Some(handle)
+        catalog.homes().home_of_cuts(stream).map(|_| self.follow(stream))
     }
 
     /// Reads the last cut of the terms that have finished in `home`, which the catalog need not have stored yet.

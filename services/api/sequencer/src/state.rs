@@ -1,11 +1,11 @@
 //! Defines the in-memory state that a node keeps for an ordered stream while the stream is in use.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_order::log::cut_count_in_finished_terms;
 use meridian_order::{Cut, LastOrderRecord, LastOrderRecords};
 use meridian_reads::extents::StoredLaneExtent;
@@ -31,7 +31,7 @@ pub struct DecidedOrder {
 
 impl DecidedOrder {
     /// Returns the final order of a converted stream. The catalog has its last cut, so later events need no order record.
-    pub(crate) fn frozen(home_of_cuts: Arc<StreamHome>, home: &StreamHome) -> Self {
+    fn frozen(home_of_cuts: Arc<StreamHome>, home: &StreamHome) -> Self {
         let ends = home.frozen_segments().flat_map(|segment| {
             segment.ends.iter().zip(0..).map(move |(end, no)| (segment.origin, Partition(no), *end))
         });
@@ -65,8 +65,8 @@ pub(crate) struct OrderedStreamState {
     pub has_read_order_lanes: AtomicBool,
     /// `None` until the order lanes have been read.
     pub decided_order: watch::Sender<Option<DecidedOrder>>,
-    /// Replaces `decided_order` for readers once the stream is converted to a home stream.
-    pub frozen_order: OnceLock<DecidedOrder>,
+    /// The last result of [`OrderedStreamState::frozen_order`].
+    cached_frozen_order: Mutex<Option<DecidedOrder>>,
     /// Notified when an order lane has grown, or the home has changed.
     pub follower_wakeup: Notify,
     /// Notified when this region may have to write an order record (a cut or a vote).
@@ -88,13 +88,24 @@ impl OrderedStreamState {
             last_order_records: Mutex::default(),
             has_read_order_lanes: AtomicBool::new(false),
             decided_order: watch::Sender::new(None),
-            frozen_order: OnceLock::new(),
+            cached_frozen_order: Mutex::default(),
             follower_wakeup: Notify::new(),
             writer_wakeup: Arc::default(),
             last_used_at: Mutex::new(Instant::now()),
             lanes_missing_ordered_events: Mutex::default(),
             mean_bytes_per_event: AtomicU64::new(1024),
         }
+    }
+
+    /// Returns the order that replaces `decided_order` for readers, if `catalog` has the stream as a home stream.
+    pub fn frozen_order(&self, catalog: &Catalog) -> Option<DecidedOrder> {
+        let (home, home_of_cuts) =
+            (catalog.homes().get(self.stream)?, catalog.homes().home_of_cuts(self.stream)?);
+        let mut cached = self.cached_frozen_order.lock();
+        if !cached.as_ref().is_some_and(|frozen| Arc::ptr_eq(&frozen.home, home_of_cuts)) {
+            *cached = Some(DecidedOrder::frozen(home_of_cuts.clone(), home));
+        }
+        cached.clone()
     }
 
     pub fn mark_used(&self) {

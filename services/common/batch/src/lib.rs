@@ -49,8 +49,8 @@ pub use rewrite::{batch_without_events, is_possibly_superseded, mark_possibly_su
 pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
 pub use sparse::{DenseRuns, dense_runs, retain_records};
 pub use stamp::{
-    RESTORED_BATCH_EPOCH, epoch_for_home_revision, is_after_home_revision, is_restored_batch,
-    set_offset_and_epoch, with_offset_and_epoch,
+    FORWARDED_BATCH_EPOCH, RESTORED_BATCH_EPOCH, epoch_for_home_revision, is_after_home_revision,
+    is_forwarded_batch, is_restored_batch, set_offset_and_epoch, with_offset_and_epoch,
 };
 pub use trace_context::{NoTraceContext, TRACEPARENT_HEADER, TRACESTATE_HEADER, TraceContext};
 pub use trace_stages::{BatchStage, BatchStageTracer, CompletedBatchStage, OptionalBatchStageTracer};

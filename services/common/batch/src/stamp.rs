@@ -12,6 +12,14 @@ const HOME_REVISION_BASE: u32 = 1 << 30;
 /// The partitionLeaderEpoch of a batch that a restore from a backup has placed. No log reaches this epoch.
 pub const RESTORED_BATCH_EPOCH: LogEpoch = LogEpoch(HOME_REVISION_BASE - 1);
 
+/// The partitionLeaderEpoch of a batch that another region has forwarded to its stream's home, until it is appended.
+pub const FORWARDED_BATCH_EPOCH: LogEpoch = LogEpoch(HOME_REVISION_BASE - 2);
+
+/// Whether a batch that is not stored yet was published in another region.
+pub fn is_forwarded_batch(batch: &[u8]) -> bool {
+    BatchView::new(batch).is_ok_and(|view| view.partition_leader_epoch() == FORWARDED_BATCH_EPOCH)
+}
+
 /// Whether a stored batch comes from a backup. Only a reader that knows of the restore can tell its order.
 pub fn is_restored_batch(batch: &[u8]) -> bool {
     BatchView::new(batch).is_ok_and(|view| view.partition_leader_epoch() == RESTORED_BATCH_EPOCH)

@@ -64,7 +64,11 @@ impl Cut {
         let last_number = first_number + loss_count;
         for partition in advanced {
             // The remainder of the length numbers the last loss that it covers.
-            let length = previous.hole_length(partition);
+            let mut length = previous.hole_length(partition);
+            if length % HOLE_LENGTH / LOSS_NUMBERS_PER_ERA > u64::from(Offset::MAX_ERA) {
+                // This is no loss number. The holes of a former home stream can have any length.
+                length = length.next_multiple_of(HOLE_LENGTH);
+            }
             let covered_number = length % HOLE_LENGTH;
             let new_losses = last_number.saturating_sub(covered_number.max(first_number));
             if new_losses > 0 {

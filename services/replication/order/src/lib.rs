@@ -9,6 +9,7 @@ mod consecutive_cuts;
 mod cut;
 pub mod log;
 mod protocol;
+mod segment_cuts;
 
 pub use consecutive_cuts::ConsecutiveCuts;
 pub use cut::Cut;
@@ -16,3 +17,4 @@ pub use protocol::{
     LastOrderRecord, LastOrderRecords, OrderRecord, choose_voters, decided_cut_count, home_move_end_offsets,
     include_lost_votes, next_order_record,
 };
+pub use segment_cuts::{add_trailing_holes, segments_as_cuts};

@@ -24,8 +24,8 @@ pub struct OrderRecord {
     pub term: u16,
     /// The writing region has accepted all of this term's records before this offset in the home's order lane.
     pub accepted_home_lane_end: Offset,
-    /// The end of the writing region's copy of the home's order lane. Set only in a promise, which is a record that
-    /// acknowledges a pending move.
+    /// The end of the writing region's copy of the home's order lane. Set in a promise, which is a record that
+    /// acknowledges a pending move. In the cuts of a conversion, this is the offset of the first one.
     pub stored_home_lane_end: Offset,
     /// In the home's record, the cut up to which events are ordered. In another region's vote, how far that region
     /// stores the other origins' lanes.

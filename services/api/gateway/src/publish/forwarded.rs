@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_batch::{BatchInfo, BatchView, Codec};
+use meridian_batch::{BatchInfo, BatchView, Codec, FORWARDED_BATCH_EPOCH, with_offset_and_epoch};
 use meridian_region::{forward_result_to_wire, publish_from_wire};
 use meridian_shard::PublishRejection;
 use meridian_transport::byte_budget::BytePermit;
@@ -75,7 +75,7 @@ async fn enqueue_forwarded_batch(
     deadline: Instant,
 ) -> Result<Option<QueuedBatch>, ApiError> {
     let invalid = || ApiError::new(Reason::Internal, "another region forwarded an invalid batch");
-    let publish_request = request.publish.and_then(publish_from_wire).ok_or_else(invalid)?;
+    let mut publish_request = request.publish.and_then(publish_from_wire).ok_or_else(invalid)?;
     let catalog = gateway.catalog().state();
     let Some(stream) = catalog.stream(publish_request.stream) else { return Ok(None) };
     if !gateway.is_ready()
@@ -93,6 +93,12 @@ async fn enqueue_forwarded_batch(
         codec: view.codec().unwrap_or(Codec::None),
         uncompressed_bytes: publish_request.batch.len(),
     };
+    if publish_request.position.is_none() && catalog.domain_of(stream.id).is_none() {
+        // The shard rejects the batch if the stream has become an ordered stream, whose retries stay in their own region.
+        let base_offset = view.base_offset();
+        publish_request.batch =
+            with_offset_and_epoch(publish_request.batch, base_offset, FORWARDED_BATCH_EPOCH);
+    }
     let needed_bytes = publish_request.batch.len() as u64 + BATCH_MEMORY_OVERHEAD_BYTES;
     let permit = gateway
         .memory_budgets()

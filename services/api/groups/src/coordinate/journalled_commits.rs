@@ -179,7 +179,12 @@ async fn align_group(
             (home.origin != origin || origin == manager.shard_host().local_origin())
                 && u64::from(home.term) >= id.home_term
         }
-        None => catalog.is_stream_deleted(StreamId(id.stream_id)),
+        None => {
+            // All regions had a stream's commits before it became an ordered stream.
+            let former_home = catalog.homes().former_home(StreamId(id.stream_id));
+            former_home.is_some_and(|home| u64::from(home.term) > id.home_term)
+                || catalog.is_stream_deleted(StreamId(id.stream_id))
+        }
     }))
 }
 

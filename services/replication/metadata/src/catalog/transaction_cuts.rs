@@ -25,7 +25,7 @@ pub enum CutOutcome {
 impl StreamHomes {
     /// Whether the commits to a stream are recorded in the commit journal.
     pub fn has_journal(&self, stream: StreamId) -> bool {
-        self.transaction_cuts.contains_key(&stream)
+        self.transaction_cuts.contains_key(&stream) && self.home_of_ordered_stream(stream).is_none()
     }
 
     /// Identifies the set of streams that share transactions with `stream`, directly or through other streams.

@@ -52,6 +52,10 @@ impl ProtocolSession {
     /// # Errors
     /// Same as [`ProtocolSession::view_order`] and [`ProtocolSession::confirm_view`].
     pub async fn view_order_at(&self, view: Lane, offset: Offset) -> Result<StreamOrder, ApiError> {
+        if self.0.read_call.gateway().catalog().state().homes().pending_conversion(view.stream).is_some() {
+            // Another node may already serve the converted stream.
+            self.confirm_view(view).await?;
+        }
         let order = self.view_order(view).await?;
         let last_span = order.home().and_then(|home| home.spans(view.partition).last());
         if let Some(span) = last_span.filter(|span| offset >= span.stream_start.plus(HOLE_LENGTH)) {
@@ -120,7 +124,8 @@ impl ProtocolSession {
         }
         let catalog = self.0.read_call.gateway().catalog().state();
         if catalog.homes().home_of_ordered_stream(lane.stream).is_some() {
-            return Ok(None);
+            // A read that began in the home stream may have numbered the home's later events as if it were the only writer.
+            return check_current_term(catalog.homes().former_home(lane.stream), lane).map(|()| None);
         }
         let home = catalog.homes().get(lane.stream).ok_or_else(|| deleted_error(lane.stream))?;
         check_current_term(Some(home), lane).map(|()| Some(home.clone()))
@@ -180,6 +185,8 @@ impl ProtocolSession {
                     let first_newer =
                         read.batches.iter().position(|batch| is_after_home_revision(batch, home.revision));
                     read.batches.truncate(first_newer.unwrap_or(usize::MAX));
+                }
+                if StreamHome::is_view_origin(fetch.lane.origin) {
                     hide_restored_late_batches(&mut read.batches)
                         .map_err(|error| damaged_batch_error(fetch.lane, fetch.from_offset, &error))?;
                 }
@@ -279,11 +286,15 @@ impl ProtocolSession {
         let Some(row) = catalog.stream(stream) else { return Ok(extents) };
         let Some(order) = gateway.sequencer().order_without_cuts(stream) else { return Ok(extents) };
         let origins = order.home().map_or_else(|| catalog.origins_of(row).collect(), |home| home.origins());
+        let home = order.home().or_else(|| catalog.homes().former_home(stream));
+        let view_origin = home.map_or(StreamHome::ORDERED_VIEW_ORIGIN, |home| home.view_origin());
         let finds_starts =
             needs_starts || order.cuts().is_none() || catalog.tiers().of_stream(stream).next().is_none();
         // The topics that a converted stream had as an ordinary stream stay readable.
         let stored = catalog.homes().regional_history(stream).map(|_| extents.clone()).unwrap_or_default();
-        let views = Box::pin(view_extents(order, extents, &origins, since.is_some(), finds_starts)).await?;
+        let views =
+            Box::pin(view_extents(order, view_origin, extents, &origins, since.is_some(), finds_starts))
+                .await?;
         Ok([views, stored].concat())
     }
 }
@@ -326,6 +337,7 @@ fn deleted_error(stream: StreamId) -> ApiError {
 /// Combines the extents of stored lanes into one per partition. Omits partitions that lack a lane of one of `origins`.
 async fn view_extents(
     mut order: StreamOrder,
+    view_origin: Origin,
     extents: Vec<LaneExtent>,
     origins: &BTreeSet<Origin>,
     has_time: bool,
@@ -344,7 +356,6 @@ async fn view_extents(
             .wait_for_cut_with_timeout(LOCAL_EVENTS_ORDERING_TIMEOUT, |cut| cut.has_reached(&own_ends))
             .await?;
     }
-    let origin = order.home().map_or(StreamHome::ORDERED_VIEW_ORIGIN, |home| home.view_origin());
     let mut views = Vec::new();
     for (partition, lanes) in by_partition {
         let (mut bounds, mut starts, mut candidates) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
@@ -371,7 +382,7 @@ async fn view_extents(
             tiered_end = order.earliest_offset(partition, &tiered_ends).await?.unwrap_or(end);
         }
         views.push(LaneExtent {
-            lane: Lane { origin, ..lanes[0].lane },
+            lane: Lane { origin: view_origin, ..lanes[0].lane },
             start_offset,
             end_offset: end,
             stable_offset: stable,

@@ -12,6 +12,8 @@ use crate::{LaneEra, ReplicaSet, ShardElectionResult};
 pub struct StreamWriteState {
     /// Set for a home stream.
     pub home: Option<Arc<StreamHome>>,
+    /// Set for an ordered stream that was a home stream. Its `voters` are the origins that existed then.
+    pub former_home: Option<Arc<StreamHome>>,
     /// The revision that is compared with move fences, and stamped on batches.
     pub revision: u64,
     /// Whether the stream's kind is being changed, so that no region may append events.
@@ -61,6 +63,7 @@ pub trait ShardPlacementView: Send + Sync + 'static {
         StreamWriteState {
             revision: home.as_ref().map_or(0, |home| home.revision),
             home,
+            former_home: None,
             is_converting: false,
         }
     }

@@ -76,6 +76,7 @@ impl ShardPlacementView for CatalogBackedPlacement {
         meridian_shard::StreamWriteState {
             home: catalog.homes().get(stream).cloned(),
             revision: catalog.homes().write_revision(stream),
+            former_home: catalog.homes().former_home(stream).cloned(),
             is_converting: catalog.homes().pending_conversion(stream).is_some(),
         }
     }

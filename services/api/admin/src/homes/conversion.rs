@@ -31,6 +31,7 @@ use crate::operate::diverged_mirrors::check_no_divergence;
 
 /// How long a conversion keeps publishers paused, so that open transactions can end.
 const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
+const BACKGROUND_MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_GROUPS_IN_MESSAGE: usize = 10;
 const TIMEOUT_FAILURE: &str = "its home did not mirror the events of all regions in time, so its kind is unchanged; \
@@ -52,7 +53,7 @@ pub(crate) async fn convert_stream(
     home: RegionId,
     ordered: bool,
 ) -> Result<(), ApiError> {
-    check_mirrors(admin, row, home).boxed().await?;
+    check_mirrors(admin, row, home, ordered).boxed().await?;
     let catalog = admin.catalog().state();
     if !ordered || catalog.homes().home_of_any_stream(row.id).is_some() {
         return convert_and_wait(admin, row, home, ordered).boxed().await;
@@ -71,12 +72,20 @@ async fn convert_and_wait(
     home: RegionId,
     ordered: bool,
 ) -> Result<(), ApiError> {
+    let mut applied = admin.catalog().watch_applied_entry_count();
+    // The home moves to itself in the background, to append late events or to change the voters.
+    let is_idle = |_: &u64| {
+        let catalog = admin.catalog().state();
+        let pending_move = catalog.homes().home_of_any_stream(row.id).and_then(|old| old.pending_move);
+        pending_move.is_none_or(|pending| pending.to != home)
+            || catalog.homes().pending_conversion(row.id).is_some()
+    };
+    let _ = timeout(BACKGROUND_MOVE_TIMEOUT, applied.wait_for(is_idle)).await;
     let begin = v1::CatalogBeginConversion { stream_id: row.id.0, region: home.0.into(), ordered };
     propose(admin, HomeChange::BeginConversion(begin)).await?;
     if admin.is_dry_run() {
         finish_dry_run(admin, row).boxed().await?;
     } else {
-        let mut applied = admin.catalog().watch_applied_entry_count();
         let has_ended = |_: &u64| admin.catalog().state().homes().pending_conversion(row.id).is_none();
         let _ = timeout(MOVE_TIMEOUT + MOVE_CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
     }
@@ -98,11 +107,21 @@ async fn convert_and_wait(
 }
 
 /// Fails before publishers are paused if the home cannot mirror a region, or if a repair would replace converted events.
-async fn check_mirrors(admin: &Admin, row: &StreamRow, home: RegionId) -> Result<(), ApiError> {
+async fn check_mirrors(
+    admin: &Admin,
+    row: &StreamRow,
+    home: RegionId,
+    ordered: bool,
+) -> Result<(), ApiError> {
     let (catalog, action) = (admin.catalog().state(), format!("convert stream {}", row.name));
-    let sources: Vec<RegionId> = possible_homes(&catalog, row).map(|region| region.id).collect();
-    for source in sources {
-        let result = MoveSources::old_home(source, home).check_available(admin).await;
+    let mut links = BTreeSet::new();
+    for region in possible_homes(&catalog, row) {
+        links.insert((region.id, home));
+        // All regions must store an ordered stream's first cuts.
+        links.extend(ordered.then_some((home, region.id)));
+    }
+    for (source, target) in links {
+        let result = MoveSources::old_home(source, target).check_available(admin).await;
         result.map_err(|error| ApiError::new(error.reason, format!("cannot {action}: {}", error.message)))?;
     }
     let mut lanes = Vec::new();

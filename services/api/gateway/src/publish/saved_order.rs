@@ -1,11 +1,15 @@
-//! Exports the order of a stream to a backup, and restores it (docs/internals/backups.md).
+//! Exports the order of a stream to a backup, and restores it (docs/internals/backups.md). Also stores the cuts of a
+//! home stream that becomes an ordered stream.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use meridian_batch::{BatchInfo, Codec};
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_sequencer::backup::{export_order, last_stored_cut, restored_cut_records};
+use meridian_sequencer::conversion::history_records;
 use meridian_shard::ShardPublishRequest;
-use meridian_types::home::{HOLE_ORIGIN, ORDER_PARTITION};
+use meridian_types::home::{HOLE_ORIGIN, ORDER_PARTITION, StreamHome};
 use meridian_types::limits::RESTORED_CUTS;
 use meridian_types::{Cursor, Lane, Offset, Partition, ShardId};
 use meridian_wire::{ApiError, Message as _, Reason, parse_origin, v1};
@@ -100,6 +104,31 @@ pub async fn restore_cuts(gateway: &Gateway, stream: &StreamRow, cuts: &[Bytes])
     Box::pin(append_records(gateway, stream, shard, later_records)).await
 }
 
+/// Appends the cuts of a pending conversion to the order lane of this region, which must be the home. Returns their
+/// offsets and the last cut.
+///
+/// # Errors
+/// The call must be repeated.
+pub async fn store_segments_as_cuts(
+    gateway: &Gateway,
+    stream: &StreamRow,
+    home: &StreamHome,
+    ends: &Cursor,
+) -> Result<(Range<Offset>, Cursor), ApiError> {
+    let shard = gateway.shard_host().local_shard_id(stream.id, ORDER_PARTITION, stream.shard_set_shards);
+    if shard.origin != home.origin {
+        return Err(ApiError::new(
+            Reason::NotLeader,
+            format!("this region is not the home of stream {}", stream.name),
+        ));
+    }
+    let history = Box::pin(history_records(gateway.sequencer(), stream, home, ends)).await?;
+    for record in history.missing {
+        Box::pin(append_records(gateway, stream, shard, vec![record])).await?;
+    }
+    Ok((history.offsets, history.ends))
+}
+
 async fn append_records(
     gateway: &Gateway,
     stream: &StreamRow,
@@ -129,7 +158,8 @@ async fn append_records(
     }
     for mut batch in queued {
         if gateway.wait_for_ack(&mut batch).await?.is_err() {
-            return Err(restore_error(Reason::NotLeader, stream, "its order lane rejected a cut; try again"));
+            let message = format!("the order lane of stream {} rejected a cut; try again", stream.name);
+            return Err(ApiError::new(Reason::NotLeader, message));
         }
     }
     Ok(())

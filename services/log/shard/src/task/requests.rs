@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use meridian_batch::BatchView;
+use meridian_batch::{BatchView, is_forwarded_batch};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Hlc, Lane, NodeId, Offset, TenantId};
@@ -173,16 +173,17 @@ impl ShardTaskState {
         };
         let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
         let origin = self.task.shard.origin;
-        let StreamWriteState { home, revision, is_converting } =
+        let StreamWriteState { home, former_home, revision, is_converting } =
             self.task.placement.write_state(publish.stream);
-        // An ordered stream's voters write their promises during a conversion.
-        let is_order_record = publish.partition == ORDER_PARTITION && home.is_none();
+        // A conversion writes order records: the voters' promises, or a home stream's segments as cuts.
+        let is_order_record = publish.partition == ORDER_PARTITION && (home.is_none() || is_converting);
         let home_revision =
             if is_order_record { 0 } else { revision.max(self.fenced_home_revision(publish.stream)) };
         // A restore fills the lanes of all origins, whichever is the home.
-        let home = home.filter(|_| !era.is_restoring || publish.position.is_none());
+        let home = home.filter(|_| !is_order_record && (!era.is_restoring || publish.position.is_none()));
         if (revision < home_revision
             || (is_converting && !is_order_record)
+            || (former_home.is_some() && is_forwarded_batch(&publish.batch))
             || home.as_ref().is_some_and(|home| !home.accepts_events_from(origin)))
             && !is_marker(&publish.batch)
             && !(NodeMutant::NoWriteFence.is_enabled()
@@ -228,8 +229,11 @@ impl ShardTaskState {
             let is_transactional = BatchView::new(&publish.batch)
                 .is_ok_and(|batch| batch.is_transactional() || batch.is_control());
             let domain_term = home.as_ref().and_then(|_| self.task.placement.domain_term(publish.stream));
+            // An ordered stream's producer can retry a batch that this region has forwarded to the former home.
+            let last_home =
+                home.as_deref().or(former_home.as_deref().filter(|former| former.voters.contains(&origin)));
             let context = LookupContext {
-                home_term: home.as_ref().map_or(0, |home| home.term),
+                home_term: last_home.map_or(0, |home| home.term),
                 is_in_domain: domain_term.is_some(),
                 leader_epoch: self.task.replica.leader_epoch(),
                 producer_epoch: producer.epoch,
@@ -247,7 +251,7 @@ impl ShardTaskState {
                 domain_term,
                 fetched: lookup.filter(|(started_in, _)| *started_in == context).map(|(_, states)| states),
             };
-            match load.run(&mut self.task.replica, home.as_deref()) {
+            match load.run(&mut self.task.replica, last_home) {
                 Ok(queries) if queries.is_empty() => {}
                 Ok(queries) => {
                     let key = (publish.stream, publish.partition, producer.id);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use meridian_types::home::{Move, StreamHome};
+use meridian_types::settings::CleanupPolicy;
 use meridian_types::{Cursor, Offset, Origin, RegionId, StreamId, Timestamp};
 use meridian_wire::v1;
 
@@ -165,7 +166,7 @@ fn change_kind(
     }
     match catalog.homes.home_of_any_stream(row.id).map(|home| StreamHome::clone(home)) {
         None => {
-            check_keys_keep_their_values(catalog, &ends)?;
+            check_keys_keep_their_values(catalog, &row, &ends)?;
             let mut home =
                 StreamHome::from_ordinary_stream(origin, catalog.origins_of(&row).collect(), &ends, now);
             home.revision = end.revision + 1;
@@ -191,10 +192,14 @@ fn change_kind(
 
 /// A reader that builds a table from a compacted stream keeps each key's last event. If one region's events followed
 /// another's, that could be an overwritten or deleted value.
-fn check_keys_keep_their_values(catalog: &Catalog, ends: &Cursor) -> Result<(), CatalogError> {
+fn check_keys_keep_their_values(
+    catalog: &Catalog,
+    row: &StreamRow,
+    ends: &Cursor,
+) -> Result<(), CatalogError> {
     let written = ends.lanes().filter(|(lane, end)| *end > catalog.trimmed_before_offset(*lane));
     let regions: BTreeSet<RegionId> = written.map(|(lane, _)| lane.origin.region).collect();
-    if regions.len() < 2 || catalog.compaction_policy(ends.stream).is_none() {
+    if regions.len() < 2 || !CleanupPolicy::effective(&row.settings.labels, false).compact {
         return Ok(());
     }
     let problem = "it is compacted and has events from several regions, so an old value could follow its key's newer value \

@@ -88,10 +88,7 @@ pub fn survives_region_loss(catalog: &Catalog) -> bool {
 }
 
 /// Checks that an ordered stream in `region_count` regions stays readable if one region is lost.
-pub(super) fn check_ordered_stream_regions(
-    catalog: &Catalog,
-    region_count: usize,
-) -> Result<(), CatalogError> {
+fn check_ordered_stream_regions(catalog: &Catalog, region_count: usize) -> Result<(), CatalogError> {
     if region_count > 1 && !survives_region_loss(catalog) {
         return Err(stream_home_error(
             "an ordered stream in two regions needs a witness, because its readers would otherwise stop whenever either \

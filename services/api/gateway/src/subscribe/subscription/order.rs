@@ -199,12 +199,11 @@ impl Subscription {
             let positions =
                 order.lane_offsets_at(*partition, order.start_offset(*partition, lanes).await?).await?;
             for origin in lanes.keys() {
-                let trimmed = self.gateway.reads().first_untrimmed_offset(Lane {
-                    stream: self.stream,
-                    partition: *partition,
-                    origin: *origin,
-                });
-                let position = positions.get(*origin, *partition).max(trimmed);
+                let lane = Lane { stream: self.stream, partition: *partition, origin: *origin };
+                let trimmed = self.gateway.reads().first_untrimmed_offset(lane);
+                // Regional events expire in the middle of the order, which is no gap for a new reader.
+                let regional_end = self.gateway.catalog().state().homes().regional_end(lane);
+                let position = positions.get(*origin, *partition).max(trimmed).max(regional_end);
                 cursor.set(*origin, *partition, position.min(cursor.next(*origin, *partition)));
             }
         }

@@ -1,5 +1,7 @@
 //! Tests of ordered streams: all regions publish, and all readers receive one order.
 
+mod conversion;
+
 use std::collections::BTreeMap;
 
 use meridian_sdk::{Client, ClientOptions};

@@ -4,11 +4,14 @@ use std::cell::Cell;
 use std::ops::Range;
 use std::sync::Arc;
 
-use meridian_batch::{BatchBuilder, Codec, Event, IdempotentProducer, is_after_home_revision};
+use meridian_batch::{
+    BatchBuilder, Codec, Event, FORWARDED_BATCH_EPOCH, IdempotentProducer, is_after_home_revision,
+    with_offset_and_epoch,
+};
 use meridian_shard::retry_rows::{parse_retry_row, retry_rows_prefix};
 use meridian_shard::{
     KeyPartitioning, LaneProducerState, PublishRejection, ShardElectionResult, ShardPlacementView,
-    ShardPublishRequest, SingleNodePlacement, read_producer_state,
+    ShardPublishRequest, SingleNodePlacement, StreamWriteState, read_producer_state,
 };
 use meridian_storage::StateRow;
 use meridian_storage::index::{ProducerState, RecentProducerBatch};
@@ -113,6 +116,46 @@ fn batches_record_the_home_revision_and_a_fence_stops_a_stale_leader() {
         });
         node.shut_down(process);
     }
+}
+
+/// A placement in which each stream is an ordered stream that had its home in this region.
+struct FormerHomePlacement(SingleNodePlacement);
+
+impl ShardPlacementView for FormerHomePlacement {
+    fn try_self_election(
+        &self,
+        shard: ShardId,
+        promised: LeaderEpoch,
+        end: LogEnd,
+    ) -> Option<ShardElectionResult> {
+        self.0.try_self_election(shard, promised, end)
+    }
+
+    fn write_state(&self, _: StreamId) -> StreamWriteState {
+        let former_home = Some(Arc::new(StreamHome::new(LOCAL_ORIGIN, false)));
+        StreamWriteState { home: None, former_home, revision: 2, is_converting: false }
+    }
+}
+
+#[test]
+fn former_home_rejects_a_delayed_forwarded_batch() {
+    let (mut node, partition) = (SimNode::new(39), partition_in_shard(0));
+    node.placement = |sole_replica| Arc::new(FormerHomePlacement(sole_replica));
+    let process = runtime().block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let (shard, local) =
+            (process.host.local_shard(STREAM, partition).unwrap(), build_publish(partition, 0, 1, 0));
+        let mut builder = BatchBuilder::new(Codec::None);
+        builder.push(&Event::default()).unwrap();
+        let batch = with_offset_and_epoch(builder.build().unwrap(), Offset::ZERO, FORWARDED_BATCH_EPOCH);
+        let forwarded = ShardPublishRequest { batch, ..local.clone() };
+        for (request, rejection) in [(forwarded, Some(PublishRejection::NotLeader)), (local, None)] {
+            assert_eq!(shard.begin_publish(request).await.unwrap().await.unwrap().err(), rejection);
+        }
+        process
+    });
+    node.shut_down(process);
 }
 
 /// A placement in which each stream's home was forced to this region before any event was mirrored.

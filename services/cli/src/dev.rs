@@ -11,7 +11,7 @@ use meridian_node::{abort_on_panic, log, serve as serve_node};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output;
 use meridian_terminal::signals::TerminationSignals;
-use meridian_types::RegionName;
+use meridian_types::{RegionName, ZoneName};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -38,6 +38,10 @@ pub struct Args {
     /// one failure; two tolerate none. Default: 1.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     nodes: Option<u32>,
+    /// Comma-separated zone names, such as a,b,c, which the nodes of each region take in turn. The setting persists in
+    /// the data directory.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    zones: Option<Vec<ZoneName>>,
     /// Data directory. If it already contains a cluster, that cluster is restarted.
     #[arg(long, value_name = "DIR", default_value = "./data")]
     data: PathBuf,
@@ -79,6 +83,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     let options = DevOptions {
         regions: args.regions,
         nodes_per_region: args.nodes,
+        zones: args.zones,
         base_port: args.base_port,
         wan_round_trip_times: args.wan,
         enable_tls_and_auth: args.secure,

@@ -7,7 +7,11 @@ use meridian_node::config::NodeConfig;
 use meridian_node::{ServeError, abort_on_panic, log, serve};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::signals::TerminationSignals;
+use meridian_types::ZoneName;
 use tokio_util::sync::CancellationToken;
+
+/// The default of `node.zone`.
+const ZONE_VARIABLE: &str = "MERIDIAN_NODE_ZONE";
 
 /// Arguments for `meridian serve`.
 #[derive(Debug, clap::Args)]
@@ -23,8 +27,11 @@ pub struct Args {
 /// Runs the node. The node has its own runtime; the one built here only waits for signals.
 pub fn run(args: &Args) -> CommandOutcome {
     abort_on_panic();
-    let config =
+    let mut config =
         NodeConfig::load(&args.config).map_err(|error| CommandFailure::bad_input(error.to_string()))?;
+    if config.node.zone.is_none() {
+        config.node.zone = zone_from_environment()?;
+    }
     log::init(&config.log)
         .map_err(|error| CommandFailure::bad_input(format!("{}: {error}", args.config.display())))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| {
@@ -51,6 +58,12 @@ pub fn run(args: &Args) -> CommandOutcome {
     // Do not wait for the remaining tasks, because all acknowledged events are already on disk.
     runtime.shutdown_background();
     result.map_err(to_serve_failure).map(|()| CommandExitCode::Ok)
+}
+
+fn zone_from_environment() -> Result<Option<ZoneName>, CommandFailure> {
+    let value = std::env::var_os(ZONE_VARIABLE).filter(|value| !value.is_empty());
+    let zone = value.map(|value| value.to_string_lossy().parse::<ZoneName>()).transpose();
+    zone.map_err(|error| CommandFailure::bad_input(format!("{ZONE_VARIABLE}: {error}")))
 }
 
 /// Starts a graceful shutdown when stdin closes, which means that the parent process has exited.

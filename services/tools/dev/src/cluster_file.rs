@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use meridian_files::{FileReadAccess, replace_file_atomically};
-use meridian_types::{NodeId, RegionName};
+use meridian_types::{NodeId, RegionName, ZoneName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -37,6 +37,8 @@ pub struct ClusterNode {
     pub id: NodeId,
     /// The node's name, such as `us-1`.
     pub name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<ZoneName>,
     /// Address of the client listener.
     pub endpoint: String,
     /// Address of the admin listener.

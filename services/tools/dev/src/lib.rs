@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_node::config::{NodeConfig, WanRoundTripTable};
-use meridian_types::RegionName;
+use meridian_types::{RegionName, ZoneName};
 use tokio_util::sync::CancellationToken;
 
 pub use cluster_file::{ClusterFile, ClusterNode, ClusterRegion};
@@ -41,6 +41,8 @@ pub struct DevOptions {
     pub regions: Option<Vec<RegionName>>,
     /// Nodes in each region. Default: 1.
     pub nodes_per_region: Option<u32>,
+    /// Zones, which the nodes of each region take in turn. They replace those of an existing cluster. Default: none.
+    pub zones: Option<Vec<ZoneName>>,
     /// The cluster's directory.
     pub cluster_dir: PathBuf,
     /// The first client port. Peer ports are 100 higher, admin ports 200, Kafka ports 300 and schema registry ports
@@ -66,6 +68,7 @@ impl DevOptions {
         Self {
             regions: None,
             nodes_per_region: None,
+            zones: None,
             cluster_dir: cluster_dir.into(),
             base_port: None,
             wan_round_trip_times: None,

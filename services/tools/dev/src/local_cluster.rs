@@ -314,6 +314,7 @@ fn build_cluster_file(plan: &ClusterPlan, dir: &Path) -> ClusterFile {
             .map(|node| ClusterNode {
                 id: node.id,
                 name: node.name.clone(),
+                zone: NodeConfig::load(&node.config_file(dir)).ok().and_then(|config| config.node.zone),
                 endpoint: plan.endpoint(node),
                 admin_address: node.admin_url(),
                 kafka_address: node.kafka_address(),

@@ -12,7 +12,7 @@ use meridian_node::config::{
 use meridian_node::data_dir;
 use meridian_node::ports;
 use meridian_types::limits::DEFAULT_SHARDS;
-use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
+use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName, ZoneName};
 use serde::{Deserialize, Serialize};
 
 use super::error::io_error;
@@ -35,6 +35,12 @@ pub struct ClusterPlan {
     pub cluster: ClusterUuid,
     pub regions: Vec<PlannedRegion>,
     pub nodes: Vec<PlannedNode>,
+    /// Zones, which the nodes of each region take in turn.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    zones: Vec<ZoneName>,
+    /// Whether this run was given `zones`. Otherwise an existing `node.toml` keeps its zone.
+    #[serde(skip)]
+    overwrites_zones: bool,
     /// Simulated round-trip times between regions.
     #[serde(rename = "wan")]
     pub wan_round_trip_times: WanRoundTripTable,
@@ -147,7 +153,7 @@ fn loopback_url(port: u16) -> String {
 }
 
 impl ClusterPlan {
-    /// Loads or creates the plan, and applies the WAN, TLS and listener options. The directory must be locked.
+    /// Loads or creates the plan, and applies the zone, WAN, TLS and listener options. The directory must be locked.
     ///
     /// # Errors
     /// The options are invalid or conflict with the existing cluster.
@@ -158,6 +164,10 @@ impl ClusterPlan {
         };
         if let Some(wan) = &options.wan_round_trip_times {
             plan.wan_round_trip_times.clone_from(wan);
+        }
+        if let Some(zones) = &options.zones {
+            plan.zones.clone_from(zones);
+            plan.overwrites_zones = true;
         }
         plan.has_tls_and_auth |= options.enable_tls_and_auth;
         if options.enable_kafka {
@@ -223,6 +233,8 @@ impl ClusterPlan {
             cluster: ClusterUuid(uuid::Uuid::new_v4()),
             regions: Vec::new(),
             nodes: Vec::new(),
+            zones: Vec::new(),
+            overwrites_zones: false,
             wan_round_trip_times: WanRoundTripTable::default(),
             has_tls_and_auth: false,
             are_data_dirs_formatted: false,
@@ -349,6 +361,11 @@ impl ClusterPlan {
         self.nodes.iter().filter(move |node| node.region == *region)
     }
 
+    fn zone_of(&self, node: &PlannedNode) -> Option<ZoneName> {
+        let position = self.nodes_in(&node.region).position(|other| other.id == node.id)?;
+        self.zones.iter().cycle().nth(position).cloned()
+    }
+
     /// The regions with exactly two nodes, which lose their majority when either node fails.
     pub(super) fn two_node_regions(&self) -> impl Iterator<Item = &RegionName> {
         self.regions.iter().map(|region| &region.name).filter(|name| self.nodes_in(name).count() == 2)
@@ -420,7 +437,7 @@ impl ClusterPlan {
         replace_file_atomically(&file, &json_bytes, FileReadAccess::SystemDefault).map_err(io_error(&file))
     }
 
-    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and
+    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its zone, WAN, TLS and
     /// listener settings.
     pub(super) fn write_node_config(
         &self,
@@ -471,6 +488,9 @@ impl ClusterPlan {
             return Err(DevError::ConfigMismatch { file, key, found, expected });
         }
         let original_config = config.clone();
+        if self.overwrites_zones {
+            config.node.zone = self.zone_of(node);
+        }
         config.listen.kafka = config.listen.kafka.or(planned_config.listen.kafka);
         config.listen.schema_registry =
             config.listen.schema_registry.or(planned_config.listen.schema_registry);
@@ -518,6 +538,7 @@ impl ClusterPlan {
             node: NodeSection {
                 id: node.id,
                 region: node.region.clone(),
+                zone: self.zone_of(node),
                 data: ".".into(),
                 advertise_peer: is_added.then(|| loopback_url(node.peer_port)),
                 advertise_client: is_added.then(|| self.endpoint(node)),

@@ -184,6 +184,26 @@ async fn kafka_listeners_stay_enabled() {
     assert_eq!(run_cluster_once(false).await, (plan, addresses), "the plan and addresses are unchanged");
 }
 
+#[tokio::test]
+async fn nodes_take_zones_in_turn_and_keep_them_until_others_are_given() {
+    let dir = tempfile::tempdir().unwrap();
+    for (zones, expected) in
+        [(None, ""), (Some("a,b"), "abaaba"), (None, "abaaba"), (Some("a,b,c"), "abcabc")]
+    {
+        let options = DevOptions {
+            regions: region_names(&["us", "eu"]),
+            nodes_per_region: Some(3),
+            zones: zones.map(|names: &str| names.split(',').map(|name| name.parse().unwrap()).collect()),
+            ..test_options(dir.path())
+        };
+        let (cluster, _events) = start_cluster(options, in_process_launcher()).await.unwrap();
+        let nodes = cluster.cluster_file().regions.into_iter().flat_map(|region| region.nodes);
+        let actual: String = nodes.filter_map(|node| Some(node.zone?.to_string())).collect();
+        assert_eq!(actual, expected, "--zones {zones:?}");
+        cluster.stop().await;
+    }
+}
+
 #[test]
 fn schema_registry_port_follows_the_base_port_unless_it_is_in_use() {
     let registry_port = |occupied_port: u16, peer_offset: u16| {

@@ -8,6 +8,7 @@
 # `drill` runs applications with `--survive region` through MERIDIAN_FAULTS (default: 9) region faults, on its own clusters.
 # `oauth` tests franz-go with access tokens that expire, on its own node.
 # `compaction` reads compacted topics with librdkafka, the Java client, franz-go, sarama, kafka-go and kafkajs, on its own node.
+# `zones` tests `client.rack` with librdkafka, the Java client and franz-go, on its own cluster with zones.
 # The others run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
 # MERIDIAN_PORTS is the clusters' first port. Free ports are used by default.
 # `test.sh lint` only lints the Go and JavaScript tests and needs no binary. infra/lint-scripts.sh lints the Python tests.
@@ -71,7 +72,7 @@ prepare_flink() {
 }
 streams_jars=$MERIDIAN_BUILD/streams-jars-$(cksum <java/pom.xml | cut -d ' ' -f 1)
 programs=$MERIDIAN_BUILD/failover-clients
-# has_applications PART GO_MODULE downloads the packages that `failover`, `changelog`, `drill` and `compaction` need.
+# has_applications PART GO_MODULE downloads the packages that `failover`, `changelog`, `drill`, `compaction` and `zones` need.
 has_applications() {
     { has_java && has_python; } || return 1
     { command -v javac && command -v go; } >/dev/null || { skip "$1" 'this machine has no JDK or no Go'; return 1; }
@@ -108,6 +109,13 @@ prepare_compaction() {
     (cd go && go build -buildvcs=false -o "$programs/go-consumer" ./consumer)
     has_compaction=yes
 }
+has_zones=''
+prepare_zones() {
+    has_applications zones go || return 0
+    compile_applications
+    build_franz_go
+    has_zones=yes
+}
 has_drill=''
 prepare_drill() {
     has_applications drill ../../../sdk/go || return 0
@@ -139,7 +147,7 @@ fi
 
 : "${MERIDIAN_BIN:?names no program}"
 wanted=("$@")
-((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover changelog drill oauth compaction)
+((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover changelog drill oauth compaction zones)
 for client in "${wanted[@]}"; do
     "prepare_$client"
 done
@@ -189,7 +197,7 @@ go_test() {
 test_python() {
     local tests=(-k 'not secure')
     [[ "$1" == plain ]] || tests=(-k secure)
-    pytest "${tests[@]}" --ignore=test_{compaction,connect,import,mirror_maker}.py --ignore-glob 'test_failover*'
+    pytest "${tests[@]}" --ignore=test_{compaction,connect,import,mirror_maker,zones}.py --ignore-glob 'test_failover*'
 }
 test_connect() {
     [[ "$1" != plain ]] || pytest test_connect.py test_import.py test_mirror_maker.py
@@ -242,6 +250,12 @@ if [[ -n "$has_compaction" ]]; then
     start compaction --regions us
     echo 'Kafka clients: compaction, on one node'
     pytest --basetemp "$folder/consumers" test_compaction.py
+    end
+fi
+if [[ -n "$has_zones" ]]; then
+    start zones --regions us,eu --nodes 4 --zones a,b,c --processes --respawn
+    echo 'Kafka clients: zones, on two regions with three zones'
+    pytest --basetemp "$folder/racks" test_zones.py
     end
 fi
 ((${#available[@]} > 0)) || exit 0

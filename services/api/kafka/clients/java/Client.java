@@ -18,7 +18,8 @@ public class Client {
 
     public static void main(String[] arguments) {
         String mode = arguments[0], bootstrap = arguments[1], topic = arguments[2], name = arguments[3];
-        Map<String, Object> group = Map.of("bootstrap.servers", bootstrap, "group.id", name);
+        String rack = System.getenv().getOrDefault("CLIENT_RACK", "");
+        Map<String, Object> group = Map.of("bootstrap.servers", bootstrap, "group.id", name, "client.rack", rack);
         if (mode.equals("consume")) {
             var consumer = new KafkaConsumer<>(group, new StringDeserializer(), new StringDeserializer());
             consumer.subscribe(List.of(topic));

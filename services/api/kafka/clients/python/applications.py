@@ -2,7 +2,8 @@
 
 The programs take the arguments MODE BOOTSTRAP TOPIC NAME. Mode `consume` joins the group NAME, and `share` (Java
 only) the share group NAME. Mode `produce` publishes each line of standard input with the key NAME. They print
-`event PARTITION OFFSET KEY VALUE` for each event that is received or acknowledged.
+`event PARTITION OFFSET KEY VALUE` for each event that is received or acknowledged. CLIENT_RACK sets `client.rack` for
+the consumers of `LIBRARIES`.
 """
 
 from __future__ import annotations

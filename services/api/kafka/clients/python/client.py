@@ -20,7 +20,8 @@ def report(error: object, record: Any) -> None:  # noqa: ANN401 (most of a messa
 
 def main(mode: str, bootstrap: str, topic: str, name: str) -> None:
     if mode == "consume":
-        consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap, "group.id": name})
+        rack = os.environ.get("CLIENT_RACK", "")
+        consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap, "group.id": name, "client.rack": rack})
         consumer.subscribe([topic])
         while True:
             if (record := consumer.poll(1)) is not None:

@@ -46,7 +46,9 @@ export class ZoneLocator {
   async #findNode(): Promise<Node | undefined> {
     const { cluster, zone } = this;
     const { nodes, region, clusterUuid } = await cluster.retry((node) => cluster.topology(node));
-    const rows = nodes.filter((row) => row.region === region && row.zone === zone && row.live !== false && !row.draining);
+    const rows = nodes.filter(
+      (row) => row.region === region && row.zone === zone && row.live !== false && !row.draining,
+    );
     // Spread the zone's clients over its nodes.
     rows.push(...rows.splice(0, Math.floor(Math.random() * rows.length)));
     for (const row of rows) {

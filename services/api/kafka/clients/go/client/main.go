@@ -8,13 +8,14 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kgo"
 )
 
 func main() {
 	mode, bootstrap, topic, name := os.Args[1], os.Args[2], os.Args[3], os.Args[4]
-	options := []kgo.Opt{kgo.SeedBrokers(bootstrap)}
+	options := []kgo.Opt{kgo.SeedBrokers(strings.Split(bootstrap, ",")...), kgo.Rack(os.Getenv("CLIENT_RACK"))}
 	if mode == "consume" {
 		options = append(options, kgo.ConsumerGroup(name), kgo.ConsumeTopics(topic))
 	}

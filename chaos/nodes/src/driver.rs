@@ -81,6 +81,7 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
         Box::pin(balancing::check(cluster)).await?;
     }
     let context = &Context::new(Rc::clone(cluster), 0);
+    Box::pin(crate::zone_reads::check(context)).await?;
     Box::pin(workloads::tiering::run(context)).await?;
     Box::pin(workloads::disks::run(context)).await?;
     Box::pin(workloads::resources::check_link_memory(context)).await

@@ -21,6 +21,7 @@ mod steps;
 mod survival;
 mod violation;
 mod workloads;
+mod zone_reads;
 mod zones;
 
 use std::process::ExitCode;

@@ -109,6 +109,8 @@ pub enum Invariant {
     ZoneLossIsSurvived,
     /// A healthy region with three zones comes to survive the loss of one without an operator.
     ZonesAreRepaired,
+    /// A consumer whose zone has an in-sync replica receives no events from another zone.
+    ReadsStayInZone,
     /// Five minutes after a change, no node has more than 1.2 times the mean load, and nothing moves any more.
     LoadIsBalanced,
     PausedBalancingMovesNothing,

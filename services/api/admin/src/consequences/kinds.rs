@@ -1,12 +1,23 @@
 //! Consequences of converting a stream to another kind, above all for Kafka offsets.
 
-use meridian_metadata::catalog::StreamRow;
+use meridian_metadata::catalog::{Catalog, StreamRow, possible_homes};
 use meridian_types::home::StreamHome;
-use meridian_types::listed;
+use meridian_types::{Offset, Origin, listed};
 use meridian_wire::v1::consequence::Kind::{ClientsStopped, GuaranteeWeakened, Irreversible};
 
 use super::change::Change;
 use super::report::{Object, Report};
+
+/// Returns the origin that keeps its Kafka offsets: the home, unless its region has events from before a restore.
+fn first_origin(catalog: &Catalog, row: &StreamRow, home: Origin) -> Origin {
+    let Some(history) = catalog.homes().regional_history(row.id) else { return home };
+    history
+        .regional_segments()
+        .find(|segment| {
+            segment.origin.region == home.region && segment.ends.iter().any(|end| *end > Offset::ZERO)
+        })
+        .map_or(home, |segment| segment.origin)
+}
 
 pub(super) fn compare_kind(
     Change { before, after }: Change<'_>,
@@ -23,12 +34,15 @@ pub(super) fn compare_kind(
     }
     let home = after.origin_name(new.origin);
     let kind = if new.is_ordered() { "an ordered stream" } else { "a home stream" };
-    let others: Vec<_> = before.origins_of(row).filter(|origin| origin.region != new.origin.region).collect();
+    let first = first_origin(after, row, new.origin);
+    let others: Vec<_> =
+        after.origins_of(row).filter(|origin| origin.region != first.region || *origin > first).collect();
+    let first = after.origin_name(first);
     let keeps_all_offsets = old.is_some() || others.is_empty();
     let offsets = if keeps_all_offsets {
         "all Kafka offsets".to_owned()
     } else {
-        format!("the Kafka offsets of {home}")
+        format!("the Kafka offsets of {first}")
     };
     report.add(
         ClientsStopped,
@@ -40,7 +54,7 @@ pub(super) fn compare_kind(
     }
     if !keeps_all_offsets {
         let effect = format!(
-            "give new Kafka offsets to any events from {}, which follow those from {home}; committed offsets are \
+            "give new Kafka offsets to any events from {}, which follow those from {first}; committed offsets are \
              translated, but those that applications store themselves are not, and a Kafka consumer can receive \
              these events again or for the first time",
             listed(others.iter().map(|origin| before.origin_name(*origin)))
@@ -51,7 +65,7 @@ pub(super) fn compare_kind(
         let effect = "deliver events only once a majority of its regions has ordered them, and report no offsets to \
                       Kafka producers";
         report.add(GuaranteeWeakened, stream, effect);
-    } else if !others.is_empty() {
+    } else if possible_homes(after, row).count() > 1 {
         report.add(
             GuaranteeWeakened,
             stream,

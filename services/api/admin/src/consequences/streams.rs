@@ -238,7 +238,7 @@ fn compare_home(Change { before, after }: Change<'_>, row: &StreamRow, stream: &
             report.add(
                 Kind::Irreversible,
                 stream,
-                "be permanently converted from an ordered to a home stream",
+                "be converted from an ordered to a home stream, which --survive none does not undo",
             );
         }
         return;

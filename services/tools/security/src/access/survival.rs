@@ -21,7 +21,7 @@ enum SurvivalGoal {
 pub struct SurvivalArgs {
     /// The failure that the tenant survives. With `region`, a write succeeds only once it would survive the loss of any
     /// one region, and the tenant's streams, groups, queues and transactions fail over together and automatically. This
-    /// needs three regions, or two and a witness. It permanently converts ordered streams to home streams, unless they
+    /// needs three regions, or two and a witness. It converts ordered streams to home streams, unless they
     /// are excluded. With `none`, a failover can lose acknowledged writes.
     #[arg(long, value_name = "GOAL", group = "change")]
     survive: Option<SurvivalGoal>,

@@ -74,6 +74,7 @@ func (c *clusterClient) uuid(ctx context.Context) (string, error) {
 // The feature levels that the provider checks for. See docs/operate/upgrading.md.
 const (
 	featureLevelV03 = 13 // release 0.3
+	featureLevelV04 = 14 // release 0.4
 
 	deletionProtectionLevel = featureLevelV03
 	homeTenantLevel         = featureLevelV03

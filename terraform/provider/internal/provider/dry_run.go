@@ -196,7 +196,7 @@ func (d *dryRun) mayBeCured(ctx context.Context) bool {
 	case *v1.SetSurvivalRequest:
 		return hasStreams(request.GetTenant())
 	case *v1.CreateStreamRequest, *v1.UpdateStreamRequest, *v1.MoveHomeRequest, *v1.CreateTenantRequest, *v1.SetTenantRegionsLockRequest,
-		*v1.SetKafkaDefaultsRequest, *v1.UpdateLinkRequest, *v1.AddRegionRequest:
+		*v1.SetKafkaDefaultsRequest, *v1.UpdateLinkRequest, *v1.AddRegionRequest, *v1.ConvertStreamRequest:
 		return false
 	}
 	return !isInvalid

@@ -30,13 +30,15 @@ const (
 func streamOrder() schema.StringAttribute {
 	return schema.StringAttribute{Optional: true, Validators: []validator.String{stringvalidator.OneOf(globalOrder)},
 		MarkdownDescription: "Set to `global` for an ordered stream: all regions write it, and each partition has the same order in every region. " +
-			"A stream in two regions requires a witness. Adding or removing this attribute replaces the stream."}
+			"A stream in two regions requires a witness. Adding this attribute converts the stream in place. Removing it converts the stream " +
+			"to a home stream if `home_region` is set, and otherwise replaces it."}
 }
 
 func homeRegion() schema.StringAttribute {
 	return schema.StringAttribute{Optional: true, Validators: []validator.String{nameValidator{"region"}},
 		MarkdownDescription: "Preferred home. Without `order`, it makes the stream a home stream, which one region writes and which has the same Kafka offsets " +
-			"in every region; you cannot then add it to an existing stream, or remove it. For an ordered stream, it is optional. " +
+			"in every region; you cannot then remove it. Adding it converts an ordinary stream, and only this region's events keep their Kafka offsets. " +
+			"For an ordered stream, it is otherwise optional. " +
 			"Changing it moves the home without losing events. " +
 			"Terraform does not undo a failover, or a move that was made outside Terraform. A home stream ignores it while its tenant's `survive` covers the stream."}
 }
@@ -72,8 +74,12 @@ func hasTenantHome(stream *v1.Stream) bool {
 // setHomeFrom copies the kind and the current home from the cluster. Only the import of a home stream makes it the preferred home.
 func (m *streamModel) setHomeFrom(stream *v1.Stream, imported bool) {
 	settings := stream.GetSettings()
-	m.Order, m.CurrentHomeRegion = orderOf(settings), currentHome(settings)
-	if m.isOrdered() || hasTenantHome(stream) {
+	m.CurrentHomeRegion = currentHome(settings)
+	// A configuration that never had `order` must not undo a conversion that was made outside Terraform.
+	if imported || m.isOrdered() {
+		m.Order = orderOf(settings)
+	}
+	if settings.GetHome().GetGlobalOrder() || hasTenantHome(stream) {
 		return
 	}
 	if imported {
@@ -89,8 +95,22 @@ func refreshFlag(attribute *types.Bool, actual, imported bool) {
 	}
 }
 
-// planHome plans current_home_region, and rejects a change of the stream's kind. isCreated is also true for a replacement.
-func (m *streamModel) planHome(state *streamModel, isCreated bool, isCovered func() bool, diags *diag.Diagnostics) {
+// needsConversion reports whether the plan makes an existing stream a home stream or an ordered stream.
+func (m *streamModel) needsConversion(state *streamModel) bool {
+	return m.initialHome() != nil && (!m.Order.Equal(state.Order) || state.CurrentHomeRegion.IsNull())
+}
+
+// canConvert is false only if a node is known to be too old, because the alternative to a conversion deletes events.
+func (c *clusterClient) canConvert(ctx context.Context) bool {
+	if c == nil {
+		return true
+	}
+	supported, err := c.supports(ctx, featureLevelV04)
+	return supported || err != nil
+}
+
+// planHome plans current_home_region, and rejects an impossible change of the stream's kind. isCreated is also true for a replacement.
+func (m *streamModel) planHome(state *streamModel, isCreated, isConverted bool, isCovered func() bool, diags *diag.Diagnostics) {
 	if m.isOrdered() && m.AutomaticFailover.Equal(types.BoolValue(false)) {
 		diags.AddAttributeError(path.Root("automatic_failover"), "An ordered stream always fails over automatically", "Remove automatic_failover.")
 	}
@@ -99,19 +119,20 @@ func (m *streamModel) planHome(state *streamModel, isCreated bool, isCovered fun
 			"Set home_region, or remove automatic_failover.")
 	}
 	m.CurrentHomeRegion = m.HomeRegion
+	isFirstHome := isCreated || isConverted && state.CurrentHomeRegion.IsNull()
 	switch {
-	case isCreated && m.isOrdered() && m.HomeRegion.IsNull():
+	case isFirstHome && m.isOrdered() && m.HomeRegion.IsNull():
 		// The cluster chooses the first home.
 		m.CurrentHomeRegion = types.StringUnknown()
-	case isCreated || m.HomeRegion.IsUnknown():
+	case isFirstHome || m.HomeRegion.IsUnknown():
 	case m.HomeRegion.Equal(state.HomeRegion), m.HomeRegion.IsNull() && (m.isOrdered() || isCovered()):
 		m.CurrentHomeRegion = state.CurrentHomeRegion
 	case m.HomeRegion.IsNull():
 		diags.AddAttributeError(path.Root("home_region"), "Cannot remove the home of the stream "+state.key(),
-			fmt.Sprintf("A stream's kind cannot change. Set home_region = %s, or create a new stream and publish to it instead.", state.HomeRegion))
+			fmt.Sprintf("A stream cannot become ordinary again. Set home_region = %s, or set order = \"global\" so that every region writes.", state.HomeRegion))
 	case state.CurrentHomeRegion.IsNull():
 		diags.AddAttributeError(path.Root("home_region"), "Cannot add a home to the stream "+state.key(),
-			"A stream's kind cannot change. Remove home_region, or create a new stream and publish to it instead.")
+			"Converting a stream requires version 0.4.0. Upgrade the cluster's nodes, or remove home_region.")
 	}
 }
 
@@ -150,7 +171,23 @@ func (m *streamModel) isAddingHomeRegion(state *streamModel) bool {
 	return !state.Regions.IsNull() && !slices.Contains(regionNames(state.Regions), m.HomeRegion.ValueString())
 }
 
-// updateHome applies changes of home_region and automatic_failover. It returns nil if there are none.
+// convert gives the stream its planned kind.
+func (m *streamModel) convert(ctx context.Context, c *operation, state *streamModel) (*v1.Stream, error) {
+	request := &v1.ConvertStreamRequest{Stream: m.ref(), Kind: v1.StreamKind_STREAM_KIND_HOME}
+	if m.isOrdered() {
+		request.Kind = v1.StreamKind_STREAM_KIND_ORDERED
+	}
+	if state.CurrentHomeRegion.IsNull() {
+		request.Home = m.HomeRegion.ValueString()
+	}
+	response, err := c.regions.ConvertStream(ctx, request)
+	if hasReason(err, "INVALID_ARGUMENT") && m.HomeRegion.IsNull() {
+		err = withAdvice(err, "Set home_region.")
+	}
+	return response.GetStream(), err
+}
+
+// updateHome applies changes of order, home_region and automatic_failover. It returns nil if there are none.
 func (m *streamModel) updateHome(ctx context.Context, c *operation, state *streamModel, current *v1.Stream) (*v1.Stream, error) {
 	request := &v1.MoveHomeRequest{Stream: m.ref()}
 	if !m.HomeRegion.Equal(state.HomeRegion) {
@@ -159,14 +196,25 @@ func (m *streamModel) updateHome(ctx context.Context, c *operation, state *strea
 	if !m.isOrdered() && !m.AutomaticFailover.Equal(state.AutomaticFailover) {
 		request.AutomaticFailover = m.AutomaticFailover.ValueBoolPointer()
 	}
-	if state.CurrentHomeRegion.IsNull() || request.Region == "" && request.AutomaticFailover == nil {
-		return nil, nil
+	var converted *v1.Stream
+	if m.needsConversion(state) {
+		var err error
+		if converted, err = m.convert(ctx, c, state); err != nil {
+			return nil, err
+		}
+		if current = converted; !m.isOrdered() {
+			// A stream that was ordered still has automatic failover.
+			request.AutomaticFailover = proto.Bool(m.AutomaticFailover.ValueBool())
+		}
+	}
+	if current.GetSettings().GetHome() == nil || request.Region == "" && request.AutomaticFailover == nil {
+		return converted, nil
 	}
 	// MoveHome would move the whole tenant.
 	if hasTenantHome(current) {
 		c.diags.AddWarning("The stream "+m.key()+" fails over with its tenant",
 			"Its `home_region` and `automatic_failover` have no effect. To move the home, set `home_region` of the meridian_tenant.")
-		return nil, nil
+		return converted, nil
 	}
 	response, err := c.regions.MoveHome(ctx, request)
 	if err != nil && strings.Contains(err.Error(), "--force") {

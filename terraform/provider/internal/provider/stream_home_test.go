@@ -50,7 +50,37 @@ func TestApplyDoesNotUndoFailover(t *testing.T) {
 	}})
 }
 
-// An older node would ignore the home, so the stream must not be created. An existing stream cannot get a home.
+func TestKindChangesInPlace(t *testing.T) {
+	t.Parallel()
+	c := sharedCluster(t)
+	step := func(attributes string, action plancheck.ResourceActionType, expected *v1.HomeSettings) resource.TestStep {
+		return resource.TestStep{
+			Config:           streamConfig(c, "converted", "deletion_protection = false\n"+attributes),
+			ConfigPlanChecks: expectStreamAction(action),
+			PostApplyFunc: func() {
+				stream, err := c.direct().fetchStream(t.Context(), defaultTenant, "converted")
+				if actual := stream.GetSettings().GetHome(); !proto.Equal(actual, expected) {
+					t.Errorf("with %s, the home is %v, not %v (%v)", attributes, actual, expected, err)
+				}
+			},
+		}
+	}
+	const update = plancheck.ResourceActionUpdate
+	convertedOutside := step(`home_region = "us"`, plancheck.ResourceActionNoop, &v1.HomeSettings{Region: "us", AutomaticFailover: true, GlobalOrder: true})
+	convertedOutside.PreConfig = func() {
+		request := &v1.ConvertStreamRequest{Stream: &v1.StreamRef{Stream: "converted"}, Kind: v1.StreamKind_STREAM_KIND_ORDERED}
+		mustSucceed(t)(c.direct().regions.ConvertStream(t.Context(), request))
+	}
+	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
+		step("partitions = 1", plancheck.ResourceActionCreate, nil),
+		step("home_region = \"eu\"\nautomatic_failover = true\npartitions = 2", update, &v1.HomeSettings{Region: "eu", AutomaticFailover: true}),
+		step(`order = "global"`, update, &v1.HomeSettings{Region: "eu", AutomaticFailover: true, GlobalOrder: true}),
+		step(`home_region = "us"`, update, &v1.HomeSettings{Region: "us"}),
+		convertedOutside,
+	}})
+}
+
+// An older node would ignore the home, so the stream must not be created. Nor can that node convert an existing stream.
 func TestHomeIsRejected(t *testing.T) {
 	t.Parallel()
 	node := &fakeNode{}

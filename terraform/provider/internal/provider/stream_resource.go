@@ -165,8 +165,9 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 	isNew := req.State.Raw.IsNull()
 	plan.planTopicSettings(ctx, req.Config, &state, &resp.Diagnostics)
 	desired := plan.withDefaultsForRemoved(&state)
+	isConverted := !isNew && plan.needsConversion(&state) && r.canConvert(ctx)
 	if !isNew {
-		state.planReplacement(&plan, resp)
+		state.planReplacement(&plan, isConverted, resp)
 		warnIfRegionsOmitted("stream "+state.key(), state.Regions, plan.Regions, &resp.Diagnostics)
 		if plan.Partitions.IsNull() && !state.Partitions.IsNull() && len(resp.RequiresReplace) == 0 {
 			resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.key()+" keeps its partitions",
@@ -174,7 +175,7 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 		}
 	}
 	isCovered := func() bool { return r.failsOverWithTenant(ctx, state.ref(), &resp.Diagnostics) }
-	plan.planHome(&state, isNew || len(resp.RequiresReplace) > 0, isCovered, &resp.Diagnostics)
+	plan.planHome(&state, isNew || len(resp.RequiresReplace) > 0, isConverted, isCovered, &resp.Diagnostics)
 	plan.EffectiveProtection = r.plannedProtection(ctx, req.Config, &state, &plan, &resp.Diagnostics)
 	plan.EffectivePartitions = plan.Partitions
 	if plan.Partitions.IsNull() {
@@ -217,16 +218,19 @@ func resetIfRemoved[V attr.Value](planned *V, prior, defaultValue V) {
 	}
 }
 
-// planReplacement replaces the stream if its name, tenant or order changes.
-func (m *streamModel) planReplacement(plan *streamModel, resp *resource.ModifyPlanResponse) {
+// planReplacement replaces the stream if its name or tenant changes, or its order without a conversion.
+func (m *streamModel) planReplacement(plan *streamModel, isConverted bool, resp *resource.ModifyPlanResponse) {
 	for name, change := range map[string][2]types.String{"name": {m.Name, plan.Name}, "tenant": {m.Tenant, plan.Tenant}, "order": {m.Order, plan.Order}} {
-		if change[0].Equal(change[1]) {
+		if change[0].Equal(change[1]) || name == "order" && isConverted {
 			continue
+		}
+		reason := "The " + name + " of a stream cannot be changed. "
+		if name == "order" {
+			reason = "A conversion in place requires version 0.4.0, and either `order` or `home_region`. "
 		}
 		resp.RequiresReplace.Append(path.Root(name))
 		m.rejectIfProtected(&resp.Diagnostics)
-		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The stream "+m.key()+" will be deleted with its events",
-			"The "+name+" of a stream cannot be changed. "+replacementEffects)
+		resp.Diagnostics.AddAttributeWarning(path.Root(name), "The stream "+m.key()+" will be deleted with its events", reason+replacementEffects)
 	}
 }
 
@@ -315,6 +319,10 @@ func (m *streamModel) read(ctx context.Context, c *operation) (*v1.Stream, error
 	if m.CurrentHomeRegion = currentHome(stream.GetSettings()); !hasTenantHome(stream) {
 		m.warnIfAwayFromHome(c.diags)
 	}
+	if !m.ID.IsNull() && !m.isOrdered() && stream.GetSettings().GetHome().GetGlobalOrder() {
+		c.diags.AddAttributeWarning(path.Root("order"), "The stream "+m.key()+" was converted to an ordered stream outside Terraform",
+			`Terraform does not convert it back. Set order = "global".`)
+	}
 	if actual := int64(stream.GetSettings().GetPartitions()); !m.Partitions.IsNull() && m.Partitions.ValueInt64() < actual {
 		c.diags.AddAttributeWarning(path.Root("partitions"), "The stream "+m.key()+" has more partitions than are configured",
 			fmt.Sprintf("The number of partitions was increased to %d outside Terraform, and cannot be reduced. Set partitions = %d.", actual, actual))
@@ -388,7 +396,10 @@ func (m *streamModel) put(ctx context.Context, c *operation, before *streamModel
 		// and the home can have changed since the plan.
 		planned := *m
 		m.setFrom(stream)
-		m.Labels, m.CurrentHomeRegion, m.AutomaticFailover = planned.Labels, planned.CurrentHomeRegion, planned.AutomaticFailover
+		m.Labels, m.AutomaticFailover = planned.Labels, planned.AutomaticFailover
+		if !planned.CurrentHomeRegion.IsUnknown() {
+			m.CurrentHomeRegion = planned.CurrentHomeRegion
+		}
 		c.diags.Append(c.private.SetKey(ctx, versionKey, encodeVersion(stream))...)
 	}
 	return nil

@@ -23,7 +23,7 @@ export function HomeFields({ value, onChange }: { value: Home; onChange: (value:
     <>
       <ChoiceField
         label="Kind"
-        hint={`${KIND_HINTS[kind]} The kind cannot change later.`}
+        hint={`${KIND_HINTS[kind]} A home or ordered stream cannot become ordinary later.`}
         value={kind}
         choices={KINDS}
         onChange={(to) =>

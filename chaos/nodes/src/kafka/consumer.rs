@@ -16,6 +16,7 @@ use kafka_protocol::protocol::{Encodable, StrBytes};
 use kafka_protocol::records::{Record, RecordBatchDecoder};
 
 use super::{Client, Error, Target, TopicPartition, first_error};
+use crate::node::KAFKA_PORT;
 
 pub const EARLIEST_TIMESTAMP: i64 = -2;
 pub(super) const INSTANCE_ID: &str = "instance";
@@ -66,13 +67,28 @@ impl Client<'_> {
             .with_isolation_level(READ_COMMITTED)
             .with_max_wait_ms(max_wait_ms)
             .with_min_bytes(1)
+            .with_rack_id(self.rack.map(String::from).unwrap_or_default().into())
             .with_topics(vec![topic]);
-        let response = self.request(Target::Leader(partition.clone()), 12, &request, |response| {
-            let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
-            first_error(partitions.map(|partition| partition.error_code).chain([response.error_code]))
-        });
-        let data = response.await?.responses.pop().and_then(|mut topic| topic.partitions.pop());
-        let data = data.unwrap_or_default();
+        let target = match self.rack {
+            Some(_) => Target::ReadReplica(partition.clone()),
+            None => Target::Leader(partition.clone()),
+        };
+        let data = loop {
+            let response = self.request(target.clone(), 12, &request, |response| {
+                let partitions = response.responses.iter().flat_map(|topic| &topic.partitions);
+                first_error(partitions.map(|partition| partition.error_code).chain([response.error_code]))
+            });
+            let data = response.await?.responses.pop().and_then(|mut topic| topic.partitions.pop());
+            let data = data.unwrap_or_default();
+            let mut nodes = self.context.cluster.nodes.iter();
+            let Some(replica) =
+                nodes.find(|node| i32::try_from(node.id) == Ok(data.preferred_read_replica.0))
+            else {
+                break data;
+            };
+            self.context.count("kafka: fetch redirected");
+            self.routes.insert(target.clone(), (replica.host, KAFKA_PORT).into());
+        };
         let end = data.high_watermark;
         Ok((committed_events(data, position)?, end))
     }

@@ -75,6 +75,8 @@ impl TopicPartition {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
     Leader(TopicPartition),
+    /// The preferred read replica, or the leader until a broker names one.
+    ReadReplica(TopicPartition),
     GroupCoordinator(StrBytes),
     TransactionCoordinator(StrBytes),
 }
@@ -83,6 +85,8 @@ enum Target {
 pub struct Client<'a> {
     context: &'a Context,
     pub region: &'static str,
+    /// The client's zone (`client.rack`).
+    pub rack: Option<char>,
     routes: BTreeMap<Target, SocketAddr>,
     connections: BTreeMap<SocketAddr, Connection>,
     /// Set when a request gets no response, so that a broker may still execute it later.
@@ -94,6 +98,12 @@ impl<'a> Client<'a> {
         Self {
             context,
             region,
+            rack: context
+                .cluster
+                .plan
+                .zones
+                .as_ref()
+                .and_then(|zones| zones.layout.chars().nth(rand::random_range(0..zones.layout.len()))),
             routes: BTreeMap::new(),
             connections: BTreeMap::new(),
             has_unanswered_request: false,
@@ -146,7 +156,9 @@ impl<'a> Client<'a> {
         let brokers = self.context.kafka_brokers(self.region);
         let bootstrap = brokers[rand::random_range(0..brokers.len())];
         let (host, port) = match target {
-            Target::Leader(partition) => self.find_leader(bootstrap, partition).await?,
+            Target::Leader(partition) | Target::ReadReplica(partition) => {
+                self.find_leader(bootstrap, partition).await?
+            }
             Target::GroupCoordinator(key) | Target::TransactionCoordinator(key) => {
                 let key_type = i8::from(matches!(target, Target::TransactionCoordinator(_)));
                 let request = FindCoordinatorRequest::default().with_key(key.clone()).with_key_type(key_type);

@@ -65,7 +65,7 @@ export function SurvivalDialog({ tenant, onClose }: { tenant: Tenant; onClose: (
           {current.survive === 'none' ? (
             <TextField
               label="Excluded streams"
-              hint="Existing streams to leave out, separated by commas. You must list those that have no home, or have regions of their own. Ordered streams that you do not list are permanently converted to home streams."
+              hint="Existing streams to leave out, separated by commas. You must list those that have no home, or have regions of their own. Ordered streams that you do not list are converted to home streams."
               value={form.excludedStreams}
               onChange={(excludedStreams) => setEdits({ ...edits, excludedStreams })}
             />

@@ -74,6 +74,11 @@ export function fakeBackend(): Backend {
       getWorld: ({ historyMs }) => cluster.now(Number(historyMs)),
       getTopology: (_, context) => cluster.topology(targetNode(cluster, context)),
       listShards: (_, context) => cluster.shards(targetNode(cluster, context)),
+      getBalance: (_, context) => cluster.balance(targetNode(cluster, context)),
+      updateBalance: ({ pause }) => {
+        cluster.isBalancingPaused = pause;
+        return {};
+      },
       getLag: (_, context) => {
         targetNode(cluster, context);
         return {};

@@ -2,6 +2,9 @@
 
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
 import {
+  type GetBalanceResponse,
+  GetBalanceResponse_State,
+  GetBalanceResponseSchema,
   type GetTopologyResponse,
   GetTopologyResponseSchema,
   type GetWorldResponse,
@@ -13,10 +16,12 @@ import {
   type WorldLinkSchema,
   type WorldNode,
   WorldNodeSchema,
+  ZoneSurvival_State,
 } from '../src/gen/meridian/v1/cluster_pb';
 
 const REGION_NAMES = ['us', 'eu', 'ap', 'sa', 'af', 'au', 'jp', 'ca', 'in', 'uk'];
 const NODES_PER_REGION = 3;
+const ZONES = ['a', 'b', 'c'];
 const SHARDS = 8;
 const GIB = 1n << 30n;
 const STEP_MS = 10_000;
@@ -24,6 +29,7 @@ const STEP_MS = 10_000;
 export class FakeCluster {
   private readonly names: string[];
   private readonly drained = new Set<number>();
+  isBalancingPaused = false;
 
   constructor(regions: number) {
     this.names = REGION_NAMES.slice(0, regions);
@@ -50,6 +56,7 @@ export class FakeCluster {
       node: {
         id,
         region,
+        zone: ZONES[(id - 1) % ZONES.length] ?? '',
         endpoint: `http://10.0.${id}.1:7401`,
         diskUuid: `0b0e1b5c-6d0e-4d0e-9a52-6f4c1a3f7e${String(id).padStart(2, '0')}`,
         live: !isDown,
@@ -85,6 +92,7 @@ export class FakeCluster {
             : { soleCopies: {} },
         published: { events: publishRate(now, index), bytes: publishRate(now, index) * 1100 },
         nodes: this.nodesOf(index).map((id) => this.node(id)),
+        zoneSurvival: { state: ZoneSurvival_State.SURVIVES, zones: ZONES },
         history: times.map((ms) => ({
           atMs: BigInt(ms),
           published: { events: publishRate(ms, index), bytes: 0 },
@@ -134,6 +142,20 @@ export class FakeCluster {
       }),
     );
     return create(ListShardsResponseSchema, { node, region: this.names[index] ?? '', shards });
+  }
+
+  balance(node: number): GetBalanceResponse {
+    const { region, shards } = this.shards(node);
+    return create(GetBalanceResponseSchema, {
+      region,
+      state: this.isBalancingPaused ? GetBalanceResponse_State.PAUSED : GetBalanceResponse_State.BALANCED,
+      nodes: this.nodesOf(this.names.indexOf(region)).map((id) => ({
+        node: id,
+        leaders: shards.filter(({ leader }) => leader === id).length,
+        replicas: shards.length,
+        loadPercent: 100,
+      })),
+    });
   }
 
   private isDown(region: string): boolean {

@@ -24,6 +24,8 @@ export interface ClusterOptions {
   regions?: readonly string[];
   /** Nodes in each region. */
   nodes?: number;
+  /** Zones, which the nodes of each region take in turn. */
+  zones?: readonly string[];
   secure?: boolean;
   /** The environment of the cluster and of `run`. */
   env?: NodeJS.ProcessEnv;
@@ -44,6 +46,7 @@ export class TestCluster {
   static async start({
     regions: names = ['us', 'eu', 'ap'],
     nodes = 1,
+    zones,
     secure = false,
     env = process.env,
   }: ClusterOptions = {}): Promise<TestCluster> {
@@ -55,6 +58,7 @@ export class TestCluster {
       String(nodes),
       '--processes',
       '--until-stdin-ends',
+      ...(zones === undefined ? [] : ['--zones', zones.join(',')]),
       ...(BASE_PORT === undefined ? [] : ['--base-port', BASE_PORT]),
     ];
     const dev = await startDev(directory, secure ? [...args, '--secure'] : args, READY_TIMEOUT_MS, { env });

@@ -92,6 +92,7 @@ function NodeFacts({ response: { node, usage } }: { response: GetNodeResponse })
               </Link>
             ),
           ],
+          ['Zone', node?.zone],
           ['Version', usage?.version],
           ['Started', usage && <Time at={usage.startedAtMs} showUtc />],
           [

@@ -6,6 +6,7 @@ import { MissedLink } from '../cluster/missed-link';
 import { type NodeNames, withNodeNames } from '../cluster/node-names';
 import { NODE_TONES, nodeState } from '../cluster/node-state';
 import { RegionBadge } from '../cluster/region-badge';
+import { describeZoneSurvival } from '../cluster/zones';
 import type { RegionSample, WorldNode, WorldRegion } from '../gen/meridian/v1/cluster_pb';
 import { formatByteRate, formatDuration, formatEventRate, formatPercent, pluralise } from '../text/format';
 import { useHistoryRange } from '../ui/history-range';
@@ -36,6 +37,7 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
   const isReachable = !isUnreachable(region);
   const range = useHistoryRange();
   const atRisk = explainDataAtRisk(region, overview.now.regions.length);
+  const zones = describeZoneSurvival(region, nameOf);
   const history = overview.regions.get(name) ?? [];
   const visibleMs = visibleRangeMs(history, overview.nowMs, range.ms);
   const trend = (value: (sample: RegionSample) => number | undefined) =>
@@ -119,6 +121,13 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
           </>
         )}
       </dl>
+      {(zones.tone === 'good' || zones.tone === 'bad') && (
+        <p>
+          <StatusBadge tone={zones.tone} title={zones.details.join(' ')}>
+            {zones.summary}
+          </StatusBadge>
+        </p>
+      )}
       <ul className={styles.nodes} aria-label={`Nodes in ${name}`}>
         {region.nodes.map((row) => (
           <NodeChip key={row.node?.id} row={row} nameOf={nameOf} />

@@ -39,6 +39,8 @@ export function RegionActionDialog({ action, node, shard, ...props }: RegionActi
   if (action === 'failback') return <FailbackDialog {...props} />;
   if (action === 'remove-region') return <RemoveRegionDialog {...props} />;
   if (action === 'replicas') return <ReplicasDialog {...props} />;
+  if (action === 'pause' || action === 'resume' || action === 'unpin')
+    return <BalanceDialog {...props} change={action} />;
   if (action === 'move') return <MoveDialog {...props} name={shard} />;
   if (node === undefined || !nodeExists) {
     return (
@@ -140,7 +142,7 @@ function MoveDialog({ region, state, name, onClose }: ActionProps & { name: stri
             <ChoiceField
               label="To"
               value={to}
-              choices={free.map(({ id }) => [id, state.nameOf(id)])}
+              choices={free.map(({ id, zone }) => [id, `${state.nameOf(id)}${zone && ` (zone ${zone})`}`])}
               onChange={(node) => setSelected({ ...selected, to: node })}
             />
           </div>
@@ -181,6 +183,38 @@ function ReplicasDialog({ region, state, onClose }: ActionProps) {
         value={text}
         onChange={setInputText}
       />
+    </ActionDialog>
+  );
+}
+
+const BALANCE_CHANGES = {
+  pause: { verb: 'Pause', object: 'balancing', effect: 'Repairs, drains and manual moves continue.' },
+  resume: {
+    verb: 'Resume',
+    object: 'balancing',
+    effect: 'Each move of a leader pauses its publishers briefly.',
+  },
+  unpin: { verb: 'Unpin', object: 'all shards', effect: 'Balancing may then undo your manual moves.' },
+};
+
+function BalanceDialog({
+  region,
+  state,
+  change,
+  onClose,
+}: ActionProps & { change: keyof typeof BALANCE_CHANGES }) {
+  const { verb, object, effect } = BALANCE_CHANGES[change];
+  return (
+    <ActionDialog
+      title={`${verb} ${object} in ${region.name}`}
+      verb={verb}
+      command={['balance', change, '--region', region.name]}
+      method={ClusterService.method.updateBalance}
+      callOptions={{ node: pickRegionNode(state.nodes, region.name) }}
+      request={{ [change]: true }}
+      onClose={onClose}
+    >
+      <p>{effect}</p>
     </ActionDialog>
   );
 }

@@ -36,7 +36,7 @@ export function forecastDrain(node: number, { nodes, shards, nameOf }: RegionSna
 export function forecastUndrain(node: number, { shards, nameOf }: RegionSnapshot): string[] {
   const nodeShards = shardsOnNode(node, shards).length;
   return [
-    `${atSentenceStart(nameOf(node))} accepts new replicas again and keeps its remaining ${pluralise(nodeShards, 'replica')}. Replicas that have already moved are not moved back.`,
+    `${atSentenceStart(nameOf(node))} accepts new replicas again and keeps its remaining ${pluralise(nodeShards, 'replica')}. Only balancing moves replicas back to it.`,
   ];
 }
 
@@ -59,12 +59,16 @@ export interface MoveNodes {
 /** The user's selection, with a default for each node that is not selected or is no longer eligible. */
 export function moveNodes(shard: ShardRow, nodes: readonly Node[], selected: MoveNodes): MoveNodes {
   const sources = members(shard);
-  const free = targets(shard, nodes).map(({ id }) => id);
-  return {
-    // The leader is listed first, and moving a follower disturbs publishers less.
-    from: sources.find((node) => node === selected.from) ?? sources.at(-1),
-    to: free.find((node) => node === selected.to) ?? free[0],
-  };
+  const free = targets(shard, nodes);
+  // The leader is listed first, and moving a follower disturbs publishers less.
+  const from = sources.find((node) => node === selected.from) ?? sources.at(-1);
+  // The server refuses a move that would put more replicas into one zone.
+  const usedZones = nodes.filter(({ id }) => id !== from && sources.includes(id)).map(({ zone }) => zone);
+  const to =
+    free.find(({ id }) => id === selected.to) ??
+    free.find(({ zone }) => !usedZones.includes(zone)) ??
+    free[0];
+  return { from, to: to?.id };
 }
 
 /** Returns the nodes that a replica of the shard can move to. */

@@ -60,6 +60,13 @@ export function NodesTable({ rows, shards, held, nameOf, nowMs, canOperate, onAc
         cell: ({ node }) => <RetainedBytes held={held.get(node?.id ?? 0)} />,
       });
     }
+    if (rows.some(({ node }) => node?.zone)) {
+      tableColumns.splice(1, 0, {
+        id: 'zone',
+        header: 'Zone',
+        cell: ({ node }) => <span className="nowrap">{node?.zone || 'none'}</span>,
+      });
+    }
     if (canOperate && rows.some((row) => nodeActions(row, rows).length > 0)) {
       tableColumns.push({
         id: 'actions',

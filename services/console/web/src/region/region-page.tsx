@@ -7,13 +7,16 @@ import { withNodeNames } from '../cluster/node-names';
 import { countDownNodes } from '../cluster/node-state';
 import { RegionBadge } from '../cluster/region-badge';
 import { useRetainedData } from '../cluster/use-retained-data';
+import { describeZoneSurvival } from '../cluster/zones';
 import { formatByteRate, formatBytes, formatDuration, formatEventRate, pluralise } from '../text/format';
 import { Figure, Figures } from '../ui/figures';
 import { HistoryChart } from '../ui/history-chart';
 import { HistoryRangeSelect } from '../ui/history-range';
 import { Page, Panel } from '../ui/page';
 import { StaleDataNotice } from '../ui/stale-data-notice';
+import { StatusBadge } from '../ui/status-badge';
 import { RegionActionDialog } from './actions';
+import { BalancePanel } from './balance-panel';
 import { NodesTable } from './nodes-table';
 import type { Action, RegionSearch } from './region-search';
 import { MissingRegionText, RemovalNotice } from './remove-region-dialog';
@@ -71,6 +74,7 @@ export function RegionPage() {
   const downCount = countDownNodes(region.nodes);
   const replicas = describeReplicas(state);
   const lost = explainDataAtRisk(region, overview.data.now.regions.length);
+  const zones = describeZoneSurvival(region, state.nameOf);
   const history = overview.data.regions.get(name) ?? [];
   const { nowMs } = overview.data;
   const full = firstToFill(region.nodes);
@@ -166,6 +170,17 @@ export function RegionPage() {
           onAction={(action, node) => open(action, { node })}
         />
       </Panel>
+      <Panel title="Zones">
+        <p>
+          <StatusBadge tone={zones.tone}>{zones.summary}</StatusBadge>
+        </p>
+        {zones.details.map((sentence) => (
+          <p key={sentence}>{sentence}</p>
+        ))}
+      </Panel>
+      {isReachable && region.nodes.length > 1 && (
+        <BalancePanel region={name} state={state} onAction={canOperate ? open : undefined} />
+      )}
       <ShardsPanel
         state={state}
         search={search}

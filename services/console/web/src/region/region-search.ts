@@ -13,6 +13,9 @@ export const ACTIONS = [
   'failback',
   'replicas',
   'remove-region',
+  'pause',
+  'resume',
+  'unpin',
 ] as const;
 
 export type Action = (typeof ACTIONS)[number];

@@ -91,3 +91,10 @@ test('a move drops a selected node that is no longer eligible', () => {
   expect(of([1], { from: 2, to: 4 })).toEqual({ from: 1, to: 4 });
   expect(of([1, 4], { from: 1, to: 4 })).toEqual({ from: 1, to: 2 });
 });
+
+test("a move proposes a node outside the zones of the shard's other replicas", () => {
+  const nodes = [...'abcabc'].map((zone, index) => ({ ...node(index + 1), zone }));
+  const row = rowOf({ leader: 1, members: [1, 2, 3] });
+  expect(moveNodes(row, nodes, {})).toEqual({ from: 3, to: 6 });
+  expect(moveNodes(row, nodes, { from: 2 })).toEqual({ from: 2, to: 5 });
+});

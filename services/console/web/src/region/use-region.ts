@@ -10,7 +10,7 @@ import { ClusterService, type GetTopologyResponse, type WorldRegion } from '../g
 import type { RegionSnapshot } from './forecast';
 import { shardRows } from './shards';
 
-const POLL_INTERVAL_MS = 2000;
+export const POLL_INTERVAL_MS = 2000;
 
 export interface RegionState extends RegionSnapshot {
   overview: QueryResult<Overview>;

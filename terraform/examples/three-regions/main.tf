@@ -62,6 +62,7 @@ module "region" {
   joins_as = each.value.joins_as
   # A founder's ID and address come from `cluster`.
   nodes        = { for name, node in each.value.nodes : name => merge(node, each.value.joins_as == null ? { id = null, address = null } : {}) }
+  set_zones    = true
   package      = var.package
   operator_key = var.operator_key
   certificates = var.certificates == null ? {} : { for name, node in each.value.nodes : name => {

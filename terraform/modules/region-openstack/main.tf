@@ -24,6 +24,7 @@ module "region" {
   joins_as             = var.joins_as
   gone                 = var.gone
   allow_founding       = var.allow_founding
+  set_zones            = true
   shared_zones         = var.shared_zones
   package              = var.package
   package_sha256       = var.package_sha256

@@ -69,7 +69,7 @@ apply
 keys=("$work"/cloud/volume-*/owner.key) # Every founder has the owner's key.
 cp "${keys[0]}" .
 meridian context create prod --endpoint https://10.0.0.100:7401 --tls-ca pki/ca.crt --api-key-file owner.key
-nodes() { meridian node list | awk 'NR > 1 { printf "%s %s,", $1, $3 }'; }
+nodes() { meridian node list | awk '$1 ~ /^[0-9]+$/ { printf "%s %s,", $1, $3 }'; }
 [[ "$(nodes)" == '1 live,2 live,3 live,' ]] || fail "the load balancer leads to other nodes: $(nodes)"
 echo "a region on OpenStack: an apply ends when the nodes serve, after $SECONDS s"
 

@@ -75,6 +75,12 @@ locals {
     REPLACES             = node.replaces
   } : "${key}='${replace(value == null ? "" : tostring(value), "'", "'\\''")}'\n"]) }
 
+  # Sets node.zone. Releases before 0.4 ignore the variable, but would refuse the setting in node.toml. Characters that are invalid in a zone's
+  # name become underscores.
+  zone_drop_ins = { for name, node in local.nodes :
+    name => "[Service]\nEnvironment=MERIDIAN_NODE_ZONE=${replace(node.zone == null ? "" : node.zone, "/^[.-]|[^A-Za-z0-9._-]/", "_")}\n"
+  }
+
   files = { for name, node in local.nodes : name => merge(
     {
       "/etc/meridian/node.toml"                               = { permissions = "0644", content = local.configurations[name] }
@@ -84,6 +90,7 @@ locals {
       "/etc/systemd/system/meridian-node.service.d/disk.conf" = { permissions = "0644", content = file("${path.module}/disk.conf") }
       "/etc/systemd/system/meridian-founded.service"          = { permissions = "0644", content = file("${path.module}/founded.service") }
     },
+    { for path in ["/etc/systemd/system/meridian-node.service.d/zone.conf"] : path => { permissions = "0644", content = local.zone_drop_ins[name] } if var.set_zones },
     { for file, content in lookup(var.certificates, name, {}) : "/etc/meridian/tls/${file}" => { permissions = "0600", content = content } },
     { for name, content in var.tiering_secrets : "/etc/meridian/tls/tiering.${name}" => { permissions = "0600", content = content } if content != null },
     { for path, key in { "/etc/meridian/operator.key" = var.operator_key } : path => { permissions = "0600", content = key } if key != null && !node.is_founder },

@@ -39,7 +39,7 @@ await() {
 # Waits until the cluster has the given nodes and node states.
 expect() {
     local now end=$((SECONDS + 180))
-    until now=$(meridian node list 2>"$work/said") && [[ "$(awk 'NR > 1 { printf "%s %s,", $1, $3 }' <<<"$now")" == "$1" ]]; do
+    until now=$(meridian node list 2>"$work/said") && [[ "$(awk '$1 ~ /^[0-9]+$/ { printf "%s %s,", $1, $3 }' <<<"$now")" == "$1" ]]; do
         ((SECONDS < end)) || fail "expected $1, and there is:"$'\n'"$now$(<"$work/said")"
         sleep 1
     done
@@ -75,6 +75,9 @@ done
 (umask 077 && on 1 cat /var/lib/meridian/owner.key >owner.key)
 bash -euo pipefail sh-2 || fail 'there is no cluster'
 expect '1 live,2 live,3 live,'
+
+timeout 120 bash -c 'until meridian node list | grep "survives the loss of any one zone"; do sleep 1; done' ||
+    fail "the nodes do not have their zones: $(meridian node list)"
 
 # A founder that has joined must never bootstrap a cluster again.
 for host in 1 2 3; do

@@ -91,6 +91,17 @@ for name in "key", "credentials":
 terraform -chdir="$founded" output -raw configuration >"$founded/node.toml"
 meridian config check "$founded/node.toml" >/dev/null
 
+# The zone reaches the node as a valid name, and not through node.toml, where earlier releases would refuse it.
+sed -i 's/zone = "a"/zone = "Hall 1"/' "$founded/main.tf"
+terraform -chdir="$founded" apply -no-color -auto-approve >/dev/null
+terraform -chdir="$founded" output -json files | python3 -c 'import json, sys
+files = json.load(sys.stdin)
+assert "Environment=MERIDIAN_NODE_ZONE=Hall_1\n" in files["/etc/systemd/system/meridian-node.service.d/zone.conf"]
+assert "zone" not in files["/etc/meridian/node.toml"]'
+sed -i '/set_zones/d' "$founded/main.tf"
+terraform -chdir="$founded" apply -no-color -auto-approve >/dev/null
+[[ "$(terraform -chdir="$founded" output -json files)" != *zone* ]] || { echo 'FAILED: the user data changes without set_zones' >&2; exit 1; }
+
 # Generate a whole cluster from one variable file, and check that one node of each region accepts its configuration.
 three=$work/three-regions
 cp -r ../../examples/three-regions "$three"

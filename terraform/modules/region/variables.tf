@@ -176,8 +176,14 @@ variable "allow_founding" {
   default     = true
 }
 
+variable "set_zones" {
+  description = "Pass each node its zone, so that replicas are spread over zones. Recommended. Off by default because it changes the user data, which replaces existing machines unless they ignore such changes."
+  type        = bool
+  default     = false
+}
+
 variable "shared_zones" {
-  description = "Allow several nodes in the same zone. Replica placement ignores zones, so a zone failure can then take down a majority of some shards' replicas."
+  description = "Allow several nodes in the same zone. The region still survives the loss of a zone if it has three zones or more, and every node runs release 0.4 or later and was created with `set_zones`."
   type        = bool
   default     = false
 }

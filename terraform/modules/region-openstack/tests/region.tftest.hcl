@@ -34,6 +34,10 @@ run "a_region" {
     error_message = "A server is in another zone than its node."
   }
   assert {
+    condition     = strcontains(module.region.user_data["us-3"], "MERIDIAN_NODE_ZONE=c")
+    error_message = "A node is not given its server's zone."
+  }
+  assert {
     condition     = { for name, volume in openstack_blockstorage_volume_v3.node : name => volume.availability_zone } == { us-1 = "a", us-2 = "b", us-3 = "nova" }
     error_message = "A volume is in another zone than it should be."
   }

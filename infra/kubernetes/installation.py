@@ -40,6 +40,10 @@ def install() -> None:
     run("helm", "install", RELEASE, CHART, "--namespace", NAMESPACE, "--create-namespace", "--wait")
 
 
+def set_value(assignment: str) -> None:
+    run("helm", "upgrade", RELEASE, CHART, "--namespace", NAMESPACE, "--reuse-values", "--set", assignment)
+
+
 def uninstall() -> None:
     log("uninstalling the chart")
     run("helm", "uninstall", RELEASE, "--namespace", NAMESPACE)

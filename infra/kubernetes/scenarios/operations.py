@@ -4,13 +4,14 @@ import time
 from functools import partial
 
 from .. import installation
-from ..harness import NODE_IMAGE, Namespace, check, condition, is_ready, log, scenario, wait
+from ..harness import NODE_IMAGE, Namespace, check, condition, is_ready, log, run, scenario, wait
 from ..installation import NEWER_NODE_IMAGE
 from ..load import Load
 from ..region import Region
 
 CLAIM = "PersistentVolumeClaim"
 IDLE_SECONDS = 60
+ZONE_LABEL = "topology.kubernetes.io/zone"
 
 
 def images(region: Region) -> list[str]:
@@ -41,16 +42,46 @@ def wait_until_deleted(region: Region, *kinds: str) -> None:
     wait(f"region {region.name} has no {' or '.join(kinds)}", lambda: not any(map(region.objects, kinds)))
 
 
+def wait_for_zone(region: Region, zone: str) -> None:
+    """Waits until every node reports `zone`. An empty name means no zone."""
+    wait(f"the nodes are in zone {zone!r}", lambda: {n.get("zone", "") for n in region.query("node", "list")} == {zone})
+
+
 @scenario
 def short(namespace: Namespace) -> None:
     region = Region(namespace, deletionPolicy="Delete")
     load = Load(region)
+    wait_for_zone(region, "a")
     delete_pod(region)
     roll(region, image=NEWER_NODE_IMAGE)
     load.finish()
     region.check_members()
     region.delete()
     wait_until_deleted(region, "Pod", CLAIM, "Secret", "ConfigMap", "Service")
+
+
+@scenario
+def zones(namespace: Namespace) -> None:
+    try:
+        installation.set_value("rbac.readNodeZones=false")
+        region = Region(namespace)
+        load = Load(region)
+        wait_for_zone(region, "")
+
+        # The permission is of no use without the label, so a recreated pod starts without a zone too.
+        run("kubectl", "label", "node", "node", f"{ZONE_LABEL}-")
+        installation.set_value("rbac.readNodeZones=true")
+        pods = region.uids("Pod")
+        delete_pod(region)
+        check(len(pods - region.uids("Pod")) == 1, "a node was restarted although its zone is unknown")
+        wait_for_zone(region, "")
+        pods = region.uids("Pod")
+    finally:
+        run("kubectl", "label", "node", "node", f"{ZONE_LABEL}=a")
+        installation.set_value("rbac.readNodeZones=true")
+    region.wait_ready(min_pods=2, done=lambda: not pods & region.uids("Pod"))
+    wait_for_zone(region, "a")
+    load.finish()
 
 
 @scenario

@@ -180,21 +180,23 @@ async fn late_events_must_be_trimmed_and_holes_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn move_at_any_point_of_a_conversion_changes_no_offset() {
+async fn forced_move_at_any_point_of_a_conversion_changes_no_offset() {
     simulate!();
     let nodes = start_home_stream().await;
-    let (mut readers, mut history) = ([subscribe(&nodes[2], from_earliest()).await], Sequences::new());
+    let (mut reader, mut history) = (subscribe(&nodes[2], from_earliest()).await, Sequences::new());
     for (delay_ms, home) in [1, 4, 10, 20, 40, 80].into_iter().zip(["eu", "us"].into_iter().cycle()) {
         let published = publish_everywhere(&nodes, &format!("{delay_ms} ms")).await;
+        for (partition, events) in read(&mut reader, published.len()).await {
+            history.entry(partition).or_default().extend(events);
+        }
         let interrupt = async {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
-            move_home(&nodes, home, false).await;
+            move_home(&nodes, home, true).await;
         };
         let (result, ()) =
             tokio::join!(Box::pin(convert_to(&nodes[0], StreamKind::Ordered, "")), Box::pin(interrupt));
         assert!(result.as_ref().err().is_none_or(|error| error.message.contains("home")), "{result:?}");
         convert(&nodes, StreamKind::Ordered).await;
-        read_one_order(&mut readers, &published, &mut history).await;
         convert(&nodes, StreamKind::Home).await;
     }
     let event_count: usize = history.values().map(Vec::len).sum();

@@ -73,6 +73,18 @@ impl Balancer {
         self.loads.record(report, now);
     }
 
+    /// Whether a copy of `shard` fits on `node`. True if the node has not reported its disk.
+    pub fn has_room_for(&self, shard: ShardId, node: NodeId) -> bool {
+        self.can_store(node, self.loads.shard(shard).stored_bytes.unwrap_or(0))
+    }
+
+    fn can_store(&self, node: NodeId, bytes: u64) -> bool {
+        self.loads.report(node).is_none_or(|report| {
+            let (used_bytes, free_bytes) = (report.used_bytes as f64, report.free_bytes as f64);
+            used_bytes + bytes as f64 <= MAX_DISK_SHARE_DURING_COPY * (used_bytes + free_bytes)
+        })
+    }
+
     fn is_enabled(&self) -> bool {
         self.blocked_by != Some(WaitReason::UpgradeNotFinalised)
     }
@@ -153,7 +165,7 @@ impl PlacementDriver {
                         PlacementChange::CancelReplicaMove { shard },
                     );
                 }
-                None if self.successor_shard(shard).is_none() => self.balancer.repaired_at = now,
+                None if self.current_incarnation_shard(shard).is_none() => self.balancer.repaired_at = now,
                 _ => {}
             }
         }
@@ -209,10 +221,7 @@ impl PlacementDriver {
         pending: ReplicaMove,
         now: Timestamp,
     ) -> bool {
-        let is_filling = self.balancer.loads.report(pending.to_node).is_some_and(|report| {
-            report.used_bytes as f64
-                > MAX_DISK_SHARE_DURING_COPY * (report.used_bytes as f64 + report.free_bytes as f64)
-        });
+        let is_filling = !self.balancer.can_store(pending.to_node, 0);
         let is_leaving = |node: &NodeId| {
             !placement.is_node_active(*node)
                 || self.liveness.is_dead_for(*node, self.config.dead_learner_timeout, now)

@@ -21,7 +21,7 @@ impl PlacementDriver {
         let mean_cost = total_cost / placement.shards().count().max(1) as f64;
         let idle_weight = IDLE_SHARD_BYTES_PER_SECOND.max(IDLE_SHARD_SHARE * mean_cost);
         let mut shards = BTreeMap::new();
-        for (id, row) in placement.shards().filter(|(id, _)| self.successor_shard(*id).is_none()) {
+        for (id, row) in placement.shards().filter(|(id, _)| self.current_incarnation_shard(*id).is_none()) {
             let (load, is_stable) = (loads.shard(id), self.is_shard_stable(id, row));
             let mut members = row.members.clone();
             if let Some(pending) = row.pending_move {
@@ -45,7 +45,8 @@ impl PlacementDriver {
         }
         // A past incarnation's shard follows its successor, whose leader needs it to accept publishes.
         for (id, row) in placement.shards() {
-            let Some(successor) = self.successor_shard(id).and_then(|id| shards.get_mut(&id)) else {
+            let Some(successor) = self.current_incarnation_shard(id).and_then(|id| shards.get_mut(&id))
+            else {
                 continue;
             };
             let is_in_place = self.is_shard_stable(id, row) && row.members == successor.members;
@@ -75,12 +76,6 @@ impl PlacementDriver {
             (placement.is_node_active(*node) && self.liveness.is_live(*node, now))
                 || placement.shards().any(|(_, row)| row.involves_node(*node))
         })
-    }
-
-    /// If `shard` belongs to a past incarnation of this region, returns the current shard with its number.
-    pub(super) fn successor_shard(&self, shard: ShardId) -> Option<ShardId> {
-        let origin = self.config.local_origin.filter(|origin| shard.origin.is_past(*origin))?;
-        Some(ShardId { origin, ..shard })
     }
 
     fn node_model(&self, placement: &Placement, node: NodeId) -> NodeModel {

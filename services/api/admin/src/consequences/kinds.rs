@@ -60,6 +60,9 @@ pub(super) fn compare_kind(
             listed(others.iter().map(|origin| before.origin_name(*origin)))
         );
         report.add(GuaranteeWeakened, stream, effect);
+        let effect =
+            "be one Kafka topic, so consumers of its region-prefixed topics must subscribe to the plain name";
+        report.add(ClientsStopped, stream, effect);
     }
     if new.is_ordered() {
         let effect = "deliver events only once a majority of its regions has ordered them, and report no offsets to \

@@ -21,7 +21,8 @@ pub enum Command {
     Pause(UpdateArgs),
     /// Resume balancing a region. Safe to repeat.
     Resume(UpdateArgs),
-    /// Let balancing move the shards that `shard move` has pinned in a region. Safe to repeat.
+    /// Let balancing move the shards that `shard move` has pinned in a region, and cancel their unfinished moves
+    /// like its own. Safe to repeat.
     Unpin(UpdateArgs),
 }
 

@@ -179,6 +179,9 @@ impl PlacementDriver {
             leader.is_some_and(|leader| leader.epoch < pending.epoch)
                 && !has_elapsed(pending.started_at, now, LEADER_MOVE_TIMEOUT)
         });
+        if self.awaits_zone_repair(placement, now) {
+            self.balancer.repaired_at = now;
+        }
         let disturbance = self.find_disturbance(placement, now);
         if disturbance.is_some() {
             self.balancer.record_disturbance(now);
@@ -228,6 +231,19 @@ impl PlacementDriver {
         };
         !row.members.contains(&pending.to_node)
             && (placement.is_balancing_paused() || is_filling || row.members.iter().any(is_leaving))
+    }
+
+    /// Zone repairs start only while few replica sets change, so further copies would starve them.
+    fn awaits_zone_repair(&self, placement: &Placement, now: Timestamp) -> bool {
+        !placement.zones().is_empty()
+            && placement.shards().any(|(shard, row)| {
+                let candidates = placement.nodes().map(|(node, _)| node).filter(|node| {
+                    self.can_take_replica(placement, *node, now) && self.balancer.has_room_for(shard, *node)
+                });
+                self.current_incarnation_shard(shard).is_none()
+                    && self.is_shard_stable(shard, row)
+                    && !placement.zones().is_spread(&row.members, candidates)
+            })
     }
 
     fn find_disturbance(&self, placement: &Placement, now: Timestamp) -> Option<WaitReason> {

@@ -97,7 +97,7 @@ impl PlacementDriver {
     }
 
     /// Whether the shard has an established leader, intact replicas and no change in progress.
-    fn is_shard_stable(&self, shard: ShardId, row: &ShardRow) -> bool {
+    pub(super) fn is_shard_stable(&self, shard: ShardId, row: &ShardRow) -> bool {
         let report = row.leader().and_then(|leader| self.liveness.leader_report(leader.node, shard));
         let is_ready = |node: &NodeId| {
             self.balancer.loads.report(*node).is_some_and(|report| !report.unready_shards.contains(&shard))

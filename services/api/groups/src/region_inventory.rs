@@ -105,7 +105,7 @@ pub async fn conflicting_groups(
     Ok(conflicts)
 }
 
-/// Describes the Kafka groups whose members read an ordinary stream's local topic, except in the region of `exempt`.
+/// Describes the Kafka groups of an ordinary stream that have members, except those in `exempt` that read only its lanes.
 ///
 /// # Errors
 /// A shard that may store a group cannot be read.
@@ -118,7 +118,7 @@ pub async fn running_kafka_groups(
     let scans: Vec<_> = catalog
         .regions()
         .flat_map(|region| catalog.group_state_shards(region.id, stream.tenant))
-        .filter(|shard| Some(shard.origin) != exempt && !catalog.shard_has_ended(*shard))
+        .filter(|shard| !catalog.shard_has_ended(*shard))
         .map(|shard| scan_groups(manager, tenant_groups_key_prefix(stream.tenant), shard))
         .collect();
     let mut groups = Vec::new();
@@ -129,7 +129,7 @@ pub async fn running_kafka_groups(
         if id.stream == stream.id
             && !group.deleted
             && group.members.iter().any(|member| member.instance == PROXY_MEMBER_INSTANCE_ID)
-            && (subscribed.is_empty() || subscribed.contains(&v1::Origin::from(origin)))
+            && (Some(origin) != exempt || subscribed.iter().any(|other| *other != v1::Origin::from(origin)))
         {
             groups.push(format!("{} (region {})", id.name, catalog.origin_name(origin)));
         }

@@ -194,8 +194,10 @@ impl ViewRead {
         let (catalog, view, from) = (gateway.catalog().state(), self.fetch.lane, self.fetch.from_offset);
         let history = catalog.homes().regional_history(view.stream)?;
         let (span, local) = (history.span_at(view.partition, from), gateway.shard_host().local_origin());
+        let start_of = |span: &Span| lanes.get(&span.origin).map_or(Offset::ZERO, |lane| lane.start);
         // Each region's oldest events have expired, although they follow the newest ones of another region.
-        let follows_other_region = from > Offset::ZERO && from == span.stream_start;
+        let follows_other_region = (from > Offset::ZERO && from == span.stream_start)
+            || history.first_unread_offset(view.partition, start_of) < span.stream_start;
         // A consumer may have kept its offset in this region's lane from before the conversion.
         let may_be_lane_offset = history.is_renumbered(view.partition, local)
             && lanes.get(&local).is_some_and(|lane| {

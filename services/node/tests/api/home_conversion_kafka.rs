@@ -130,14 +130,17 @@ async fn groups_continue_at_their_next_event() {
 async fn expired_events_of_another_region_reset_no_consumer() {
     simulate!();
     let (nodes, mut us, mut eu) = start_with_events().await;
+    nodes[0].publish_values(STREAM, 0, &["retained"]).await;
     let request =
-        v1::TrimStreamRequest { stream: Some(stream_ref(STREAM)), before: cursor(&nodes[0], 2, 1).await };
+        v1::TrimStreamRequest { stream: Some(stream_ref(STREAM)), before: cursor(&nodes[0], 3, 2).await };
     nodes[0].streams().trim_stream(request).await.unwrap();
     convert(&nodes[0], "us").await.unwrap();
-    assert_eq!(us.fetch(STREAM, 3).await, Ok(vec![4, 5]));
-    assert_eq!(us.fetch(STREAM, 1).await, Err(ResponseError::OffsetOutOfRange));
+    for offset in [4, 5] {
+        assert_eq!(us.fetch(STREAM, offset).await, Ok(vec![6]));
+    }
+    assert_eq!(us.fetch(STREAM, 2).await, Err(ResponseError::OffsetOutOfRange));
     // Before the conversion, this offset was valid in eu.
-    assert_eq!(eu.fetch(STREAM, 1).await.unwrap()[0], 2);
+    assert_eq!(eu.fetch(STREAM, 2).await.unwrap()[0], 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -336,8 +336,8 @@ async fn build_end_command(
         let groups = Box::pin(running_kafka_groups(real.groups(), row, keeps_offsets)).await?;
         if !groups.is_empty() {
             let failure = format!(
-                "its Kafka offsets would change under the running consumer groups {}; stop them, convert the stream, and \
-                 start them again",
+                "its Kafka topics would change under the running consumer groups {}; stop them, convert the stream, and \
+                 start them again without the topics that have a region prefix",
                 listed(groups.iter().take(MAX_GROUPS_IN_MESSAGE))
             );
             return Ok(cancellation(pending, failure));

@@ -1,7 +1,6 @@
 //! Consequences of converting a stream to another kind, above all for Kafka offsets.
 
 use meridian_metadata::catalog::{Catalog, StreamRow, possible_homes};
-use meridian_types::home::StreamHome;
 use meridian_types::{Offset, Origin, listed};
 use meridian_wire::v1::consequence::Kind::{ClientsStopped, GuaranteeWeakened, Irreversible};
 
@@ -29,7 +28,7 @@ pub(super) fn compare_kind(
         return;
     };
     // A conversion by `--survive region` has other effects, and is reported with the stream's home.
-    if old.map(StreamHome::is_ordered) == Some(new.is_ordered()) || after.domain_of(row.id).is_some() {
+    if old.map(|home| home.is_ordered()) == Some(new.is_ordered()) || after.domain_of(row.id).is_some() {
         return;
     }
     let home = after.origin_name(new.origin);

@@ -12,7 +12,7 @@ pub(super) const MAX_CONCURRENT_ZONE_REPAIRS: usize = 2;
 impl PlacementDriver {
     /// Returns the node to add to a complete replica set, so that a member of its largest zone can leave.
     pub(super) fn zone_repair_target(&self, ctx: ShardContext<'_>, plan: &mut StepPlan) -> Option<NodeId> {
-        let ShardContext { placement, row, now, .. } = ctx;
+        let ShardContext { placement, shard, row, now } = ctx;
         let zones = placement.zones();
         if let Some(learner) = row.learner {
             return zones.improves_spread(&row.members, learner).then_some(learner);
@@ -25,7 +25,11 @@ impl PlacementDriver {
         {
             return None;
         }
-        self.best_new_member(ctx, plan, |node| is_running(node) && zones.improves_spread(&row.members, node))
+        self.best_new_member(ctx, plan, |node| {
+            is_running(node)
+                && self.balancer.has_room_for(shard, node)
+                && zones.improves_spread(&row.members, node)
+        })
     }
 
     /// Removes a dead member from an oversized set of which exactly half is live. Returns whether it is doing so.

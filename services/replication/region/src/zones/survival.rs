@@ -121,7 +121,7 @@ impl RegionLayout<'_> {
         } else if has_oversized_zone {
             "add or remove nodes until each zone has fewer than half of them".to_owned()
         } else if has_shards_at_risk {
-            "wait for the replicas to move; `meridian shard list` shows the progress".to_owned()
+            "wait for the replicas to move, which needs disks that stay under 85% full; `meridian shard list` shows the progress".to_owned()
         } else {
             "wait for the voters to change, which requires a catalog with at least three voters".to_owned()
         }

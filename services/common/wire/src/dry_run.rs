@@ -53,6 +53,7 @@ pub const DRY_RUN_CHANGES: &[&str] = &[
     v1::SetShardCountRequest::PATH,
     v1::MoveHomeRequest::PATH,
     v1::ConvertStreamRequest::PATH,
+    v1::MoveStreamRequest::PATH,
     v1::AddNodeRequest::PATH,
     v1::DrainNodeRequest::PATH,
     v1::RemoveNodeRequest::PATH,

@@ -141,6 +141,7 @@ fn viewer_scope(change: &v1::ProposedChange) -> Option<Resource> {
         | v1::DeleteStreamRequest::PATH
         | v1::MoveHomeRequest::PATH
         | v1::ConvertStreamRequest::PATH
+        | v1::MoveStreamRequest::PATH
         | v1::UpdateGroupRequest::PATH
         | v1::DeleteGroupRequest::PATH
         | v1::PutQueueRequest::PATH

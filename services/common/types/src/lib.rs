@@ -9,6 +9,7 @@ mod clock;
 mod cursor;
 #[doc(hidden)]
 pub mod feature_level;
+pub mod generation;
 mod hlc;
 pub mod home;
 mod ids;

@@ -228,7 +228,7 @@ pub fn extend_dropped_frame_run(run: Option<DroppedFrameRun>, frame: &Frame) -> 
             last_sequence: producer.last_sequence,
             base_offset: header.base_offset,
             seq: header.seq,
-            hlc: header.hlc,
+            hlc: header.received_hlc(),
         };
         run.record_producer_batch((header.stream, header.partition, producer.id), producer.epoch, batch);
     }

@@ -362,14 +362,18 @@ impl VolumeCleaner {
         for (lane, new_start) in new_starts {
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
             report.deleted_events +=
-                if lane.partition == ORDER_PARTITION { 0 } else { trim_result.removed_events };
+                if lane.partition.logical() == ORDER_PARTITION || reader.is_discarded(lane) {
+                    0
+                } else {
+                    trim_result.removed_events
+                };
             report.deleted_bytes += trim_result.removed_bytes;
             live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
         }
         for (lane, new_start) in evictions {
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
             report.evicted_events +=
-                if lane.partition == ORDER_PARTITION { 0 } else { trim_result.removed_events };
+                if lane.partition.logical() == ORDER_PARTITION { 0 } else { trim_result.removed_events };
             report.evicted_bytes += trim_result.removed_bytes;
             live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
         }
@@ -385,12 +389,16 @@ impl VolumeCleaner {
         now: Timestamp,
     ) -> Result<(Offset, Offset), ReadError> {
         let (reader, start) = (&self.reader, state.start_offset);
+        let Some(logical) = reader.logical_lane(lane) else {
+            let end = retention.expired_offsets(reader, lane, state, now)?.start;
+            return Ok((end, end));
+        };
         let mut has_events_older_than = |age: Option<Duration>| -> Result<bool, IndexError> {
             let Some(age) = age else { return Ok(false) };
             let oldest = self.oldest_event_cache.load_receive_time(reader, lane, start)?;
             Ok(oldest.is_none_or(|oldest| now >= add_duration(oldest, age)))
         };
-        let has_only_age_retention = lane.partition != ORDER_PARTITION
+        let has_only_age_retention = logical.partition != ORDER_PARTITION
             && retention.max_retained_bytes.is_none()
             && retention.trim_cursor.is_none()
             && reader.retention_holds().majority_start(lane) <= start
@@ -401,7 +409,7 @@ impl VolumeCleaner {
             retention.expired_offsets(reader, lane, state, now)?
         };
         let mut end = expired.end;
-        if let Some(eviction) = retention.evictions.get(&lane)
+        if let Some(eviction) = retention.evictions.get(&logical)
             && eviction.uploaded.last().is_some_and(|last| last.end > end)
         {
             let is_due_by_age = has_events_older_than(eviction.policy.max_local_age)?;

@@ -79,6 +79,7 @@ pub struct DigestPass {
 /// The digest state of one lane range.
 struct RangeDigestState {
     range: LaneRange,
+    stored_lane: Lane,
     compact_before: Offset,
     hasher: blake3::Hasher,
     digest: LaneDigest,
@@ -92,9 +93,10 @@ struct RangeDigestState {
 }
 
 impl RangeDigestState {
-    fn new(range: LaneRange) -> Self {
+    fn new(range: LaneRange, stored_lane: Lane) -> Self {
         Self {
             range,
+            stored_lane,
             compact_before: Offset::ZERO,
             hasher: blake3::Hasher::new(),
             digest: LaneDigest::default(),
@@ -118,7 +120,7 @@ impl RangeDigestState {
         index: &Index,
         rows_per_lookup: usize,
     ) -> Result<Option<IndexedFrame>, IndexError> {
-        let LaneRange { lane, start_offset, end_offset, .. } = self.range;
+        let (lane, LaneRange { start_offset, end_offset, .. }) = (self.stored_lane, self.range);
         loop {
             while let Some(row) = self.buffered_rows.pop() {
                 self.count_hole(row.previous_end, row.base_offset);
@@ -220,7 +222,10 @@ impl LaneDigest {
 
 impl DigestPass {
     pub fn new(reader: LogReader, ranges: &[LaneRange]) -> Self {
-        let range_states = ranges.iter().copied().map(RangeDigestState::new).collect();
+        let range_states = ranges
+            .iter()
+            .map(|range| RangeDigestState::new(*range, reader.stored_lane(range.lane)))
+            .collect();
         let mut digest_pass = Self {
             reader,
             ranges: range_states,
@@ -287,7 +292,7 @@ impl DigestPass {
                 return;
             }
             Err(error) => Err(error.to_string()),
-            Ok(frame) => self.reader.check_against_index(frame, range_state.range.lane, row),
+            Ok(frame) => self.reader.check_against_index(frame, range_state.stored_lane, row),
         };
         match frame.and_then(|frame| {
             range_state.add_frame(&frame).map(|()| frame).map_err(|error| error.to_string())
@@ -330,7 +335,7 @@ impl LogReader {
     /// reason.
     fn check_against_index(&self, frame: Frame, lane: Lane, row: &IndexedFrame) -> Result<Frame, String> {
         let header = &frame.header;
-        let frame_identity = (header.shard_id(), header.seq, header.lane(), header.base_offset);
+        let frame_identity = (header.shard_id(), header.seq, header.stored_lane(), header.base_offset);
         if frame_identity == (row.shard, row.seq, lane, row.base_offset) {
             Ok(frame)
         } else {

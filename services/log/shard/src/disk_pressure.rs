@@ -183,7 +183,11 @@ impl DiskPressureHandler {
             return Ok(total);
         }
         let mut lanes = self.lanes_by_age(oldest_event_cache, |retention, lane, state| {
-            let Some(eviction) = retention.evictions.get(&lane) else { return Ok(None) };
+            let Some(eviction) =
+                self.reader.logical_lane(lane).and_then(|logical| retention.evictions.get(&logical))
+            else {
+                return Ok(None);
+            };
             match eviction.evictable_end(&self.reader, lane, state, state.start_offset..state.end_offset) {
                 Err(ReadError::Index(error)) => Err(error),
                 result => Ok(result.ok()),
@@ -218,8 +222,12 @@ impl DiskPressureHandler {
                 continue;
             };
             // An unreadable frame header must not prevent the deletion, so fall back to the current time.
-            let last_event_received_at =
-                self.reader.frame_header(shard, last).ok().flatten().map_or(now, |header| header.hlc.time());
+            let last_event_received_at = self
+                .reader
+                .frame_header(shard, last)
+                .ok()
+                .flatten()
+                .map_or(now, |header| header.received_hlc().time());
             bytes += payload_bytes;
             chunks.push(EarlyDeletion {
                 lane,
@@ -239,7 +247,8 @@ impl DiskPressureHandler {
         }
         for chunk in &chunks {
             let trimmed = trim_lane_before(&self.reader, chunk.lane, chunk.end_offset, now)?;
-            events += if chunk.lane.partition == ORDER_PARTITION { 0 } else { trimmed.removed_events };
+            events +=
+                if chunk.lane.partition.logical() == ORDER_PARTITION { 0 } else { trimmed.removed_events };
         }
         Ok((chunks, events))
     }
@@ -261,7 +270,7 @@ impl DiskPressureHandler {
         }
         let mut deletable_bytes = 0;
         let mut lanes = self.lanes_by_age(oldest_event_cache, |retention, lane, state| {
-            if lane.partition == ORDER_PARTITION
+            if lane.partition.logical() == ORDER_PARTITION
                 || (retention.max_age.is_none() && retention.max_retained_bytes.is_none())
             {
                 return Ok(None);
@@ -293,7 +302,12 @@ impl DiskPressureHandler {
                  have unlimited retention or are not mirrored yet"
             );
         }
-        Ok(early_drops)
+        Ok(early_drops
+            .into_iter()
+            .filter_map(|deletion| {
+                Some(EarlyDeletion { lane: self.reader.logical_lane(deletion.lane)?, ..deletion })
+            })
+            .collect())
     }
 
     /// Returns the lanes that have a `removable_end`, ordered by the age of their oldest event.
@@ -303,7 +317,9 @@ impl DiskPressureHandler {
         mut removable_end: impl FnMut(&LaneRetention, Lane, &LaneState) -> Result<Option<Offset>, IndexError>,
     ) -> Result<LanesByAgeHeap, IndexError> {
         let (mut heap, mut lanes) = (LanesByAgeHeap::new(), self.reader.index().all_lanes()?);
-        lanes.retain(|(_, state)| state.start_offset < state.end_offset);
+        lanes.retain(|(lane, state)| {
+            state.start_offset < state.end_offset && self.reader.logical_lane(*lane).is_some()
+        });
         for stream_lanes in lanes.chunk_by(|(lane, _), (next, _)| lane.stream == next.stream) {
             let Some(retention) = (self.retention_lookup)(stream_lanes[0].0.stream) else { continue };
             for (lane, state) in stream_lanes {

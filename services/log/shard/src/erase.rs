@@ -8,7 +8,8 @@ use std::io;
 
 use meridian_storage::index::IndexError;
 use meridian_storage::{
-    EpochPromise, RecoveredShard, ReplayPoint, ScannedEntry, VolumeEntry, VolumeReader, lower_thread_priority,
+    EpochPromise, FrameHeader, RecoveredShard, ReplayPoint, ScannedEntry, VolumeEntry, VolumeReader,
+    lower_thread_priority,
 };
 use meridian_types::{Boot, LeaderEpoch, Seq, ShardId, Timestamp};
 
@@ -63,13 +64,14 @@ pub(crate) struct FilesToPurge {
     pub possibly_corrupt_file: Option<u64>,
 }
 
-/// Returns the volume files that may hold a frame of `shards`. Reads the whole volume, because the index does not list
+/// Returns the volume files that may hold a frame that `is_erased`. Reads the whole volume, because the index does not list
 /// frames that were truncated or never applied. The scan runs at low priority.
 pub(crate) fn find_files_to_purge(
     volume: &VolumeReader,
-    shards: &BTreeSet<ShardId>,
+    is_erased: impl Fn(&FrameHeader) -> bool + Sync,
 ) -> io::Result<FilesToPurge> {
-    let is_of_shard = |entry: &ScannedEntry| matches!(entry, ScannedEntry::Frame { header, .. } if shards.contains(&header.shard_id()));
+    let is_erased_frame =
+        |entry: &ScannedEntry| matches!(entry, ScannedEntry::Frame { header, .. } if is_erased(header));
     let scan_all = || -> io::Result<FilesToPurge> {
         lower_thread_priority();
         let (active_file, _) = volume.write_position();
@@ -83,7 +85,7 @@ pub(crate) fn find_files_to_purge(
                 later_file.is_none_or(|(later, first_round)| later != file + 1 || first_round == next_round)
             });
             later_file = scanned.header.as_ref().ok().map(|header| (file, header.first_round_number));
-            if !is_complete || scanned.rounds.iter().flat_map(|round| &round.entries).any(is_of_shard) {
+            if !is_complete || scanned.rounds.iter().flat_map(|round| &round.entries).any(is_erased_frame) {
                 found.files.push(file);
             }
             if !is_complete && file >= active_file {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_storage::Frame;
 use meridian_storage::partition_barrier::PartitionBarrier;
-use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
+use meridian_types::{Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::pending_requests::{PublishError, PublishReply};
@@ -32,6 +32,7 @@ pub(crate) enum ShardRequest {
     Publish(ShardPublishRequest, Box<dyn PublishReply>),
     /// The result of a producer lookup. `None` if it failed.
     ProducerLookedUp(ProducerKey, LookupContext, Option<Vec<LaneProducerState>>),
+    AppendCopy(Lane, Vec<Frame>, Box<dyn PublishReply>),
     SealLanes(StreamId, u32),
     FenceEra(StreamId, u32),
     /// The result of a barrier request. `None` if it failed.
@@ -84,6 +85,21 @@ impl ShardHandle {
     ) -> Result<oneshot::Receiver<Result<PublishAck, PublishRejection>>, PublishError> {
         let (reply, response) = oneshot::channel();
         self.reserve_queue_slot().await?.publish(publish, Box::new(reply));
+        Ok(response)
+    }
+
+    /// Enqueues frames from [`LogReader::frames_to_copy`](crate::LogReader::frames_to_copy) or [`gap_frame`](crate::gap_frame)
+    /// for the stored lane `target`. They are appended only if they all continue it. The last one is acknowledged.
+    ///
+    /// # Errors
+    /// Fails if the node is stopping.
+    pub async fn begin_copy(
+        &self,
+        target: Lane,
+        frames: Vec<Frame>,
+    ) -> Result<oneshot::Receiver<Result<PublishAck, PublishRejection>>, PublishError> {
+        let (reply, response) = oneshot::channel::<Result<PublishAck, PublishRejection>>();
+        self.reserve_queue_slot().await?.0.send(ShardRequest::AppendCopy(target, frames, Box::new(reply)));
         Ok(response)
     }
 

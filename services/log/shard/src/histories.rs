@@ -66,14 +66,14 @@ fn has_unlisted_events(reader: &LogReader, checkpoint: &Frame) -> Result<bool, R
 
 /// Returns the status that the applied markers give to a frame's events. A marker itself counts as aborted.
 pub fn marked_status(reader: &LogReader, frame: &Frame) -> Result<TransactionStatus, ReadError> {
-    let header = &frame.header;
+    let (reader, header) = (reader.stored(), &frame.header);
     let batch = BatchView::new(&frame.payload).ok().filter(|_| header.kind == FrameKind::Events);
     let producer = match batch {
         Some(batch) if batch.is_control() => return Ok(TransactionStatus::Aborted),
         Some(batch) if batch.is_transactional() => batch.producer_id(),
         _ => return Ok(TransactionStatus::Committed),
     };
-    let (lane, end) = (header.lane(), header.next_offset());
+    let (lane, end) = (header.stored_lane(), header.next_offset());
     if reader.lane_state(lane)?.is_none_or(|state| state.end_offset < end) {
         return Ok(TransactionStatus::Open);
     }

@@ -169,7 +169,7 @@ impl ShardHost {
         on_fatal: Arc<dyn Fn(String) + Send + Sync>,
         step_tracer: OptionalBatchStageTracer,
     ) -> Result<Self, ShardOpenError> {
-        let reader = LogReader::new(index.clone(), volume.clone());
+        let reader = LogReader::new(index.clone(), volume.clone()).with_placement(Some(placement.clone()));
         let tail_cache = TailCache::new(config.tail_cache_bytes);
         let shared = SharedShardResources {
             config,
@@ -667,60 +667,6 @@ impl ShardHost {
         self.flush_index().await;
         self.closed_shards_with_doubt_flag.lock().retain(|shard, _| !shards.contains(shard));
         Ok(())
-    }
-
-    /// Waits until no file of this node holds a frame or state row of `shards`, which must be erased already.
-    /// [`ShardHost::run_cleaner`] must be running. The wait continues for as long as damage prevents the compaction of
-    /// one of the files.
-    ///
-    /// # Errors
-    /// The volume or the index cannot be read or written. The call can be repeated.
-    /// If a corrupt volume file makes the purge impossible, the result is `Ok` with the file's number.
-    pub async fn purge_erased_shards(&self, shards: BTreeSet<ShardId>) -> io::Result<Option<u64>> {
-        let (index, volume) = (self.shared.index.clone(), self.shared.volume.clone());
-        let find_files = move || {
-            shards.iter().try_for_each(|shard| index.purge_state_rows(*shard)).map_err(io::Error::other)?;
-            erase::find_files_to_purge(&volume, &shards)
-        };
-        let erase::FilesToPurge { files, corrupt_file, possibly_corrupt_file } =
-            tokio::task::spawn_blocking(find_files).await??;
-        let remaining_files = || -> Vec<u64> {
-            let existing = self.shared.volume.file_numbers_and_lengths().into_iter().map(|(file, _)| file);
-            existing.filter(|file| files.contains(file)).collect()
-        };
-        let guard = self.cleaner_lock.lock().await;
-        for file in remaining_files().into_iter().filter(|file| Some(*file) != corrupt_file) {
-            self.shared.index.mark_file_compaction_overdue(file).map_err(io::Error::other)?;
-        }
-        drop(guard);
-        if corrupt_file.is_some() {
-            return Ok(corrupt_file);
-        }
-        let (mut delay, max_delay) = PURGE_POLL_DELAY_BOUNDS;
-        let mut warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
-        while let Some(file) = remaining_files().pop() {
-            if Instant::now() >= warn_at {
-                if let Some(file) =
-                    possibly_corrupt_file.filter(|file| erase::volume_file_exists(&self.shared.volume, *file))
-                {
-                    return Err(io::Error::other(format!("volume file {file} must be scanned again")));
-                }
-                warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
-                tracing::warn!(
-                    file,
-                    "a volume file still holds events that this region must erase, and may be corrupt. Run \
-                     `meridian verify` on the other streams to repair their events. If the file remains and \
-                     `meridian disk check` reports it as damaged, replace the node"
-                );
-            }
-            self.trigger_cleanup();
-            tokio::time::sleep(delay).await;
-            delay = max_delay.min(delay * 2);
-        }
-        // Wait for the end of the pass that is removing the last file.
-        drop(self.cleaner_lock.lock().await);
-        let writer = self.shared.writer.clone();
-        tokio::task::spawn_blocking(move || writer.erase_recycled_data()).await?.map(|()| None)
     }
 
     /// Flushes the index and waits for the flush to complete. On a full disk, this waits until there is space.

@@ -36,7 +36,7 @@ impl OldestEventTimeCache {
         }
         let first_frame = reader.index().read_lane(lane, start, 1)?.pop();
         let header = first_frame.and_then(|frame| reader.frame_header(frame.shard, frame.seq).ok().flatten());
-        let received_at = header.map(|header| header.hlc.time());
+        let received_at = header.map(|header| header.received_hlc().time());
         if let Some(received_at) = received_at {
             self.0.insert(lane, (start, received_at));
         }
@@ -56,13 +56,13 @@ pub(crate) fn record_expiries(reader: &LogReader, new_starts: &[(Lane, Offset)])
     Ok(())
 }
 
-/// Returns the prefixes of the wanted lanes that this node's own retention check has deleted. Blocks on the index.
+/// Returns the prefixes of the wanted stored lanes that this node's own retention check has deleted. Blocks on the index.
 pub fn expired_prefixes(reader: &LogReader, is_wanted: impl Fn(Lane) -> bool) -> Vec<LaneDeletion> {
     let wanted = reader.index().expiries().all().into_iter().filter(|expiry| is_wanted(expiry.lane));
     wanted
         .filter_map(|expiry| {
             // After a rewind, the record can cover offsets that other events will get.
-            let start = reader.lane_state(expiry.lane).ok()??.start_offset;
+            let start = reader.index().lane_state(expiry.lane).ok()??.start_offset;
             Some(LaneDeletion { before_offset: expiry.before_offset.min(start), ..expiry })
         })
         .collect()

@@ -74,9 +74,10 @@ impl ShardHost {
     ) -> Result<LogCompactionReport, LogCompactionError> {
         // Recovery would replay a frame that is not durable in the index, as well as its replacement.
         self.flush_index().await;
-        let (reader, mut report) = (self.reader(), LogCompactionReport::default());
+        let (reader, mut report) = (self.reader().stored(), LogCompactionReport::default());
         let mut lanes_by_shard: BTreeMap<ShardId, Vec<LanePass>> = BTreeMap::new();
-        for compaction in lanes {
+        for mut compaction in lanes {
+            compaction.lane = self.shared.reader.stored_lane(compaction.lane);
             if let Some(state) = reader.lane_state(compaction.lane)? {
                 lanes_by_shard.entry(state.shard).or_default().push(LanePass::new(compaction));
             }

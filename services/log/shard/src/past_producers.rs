@@ -7,6 +7,7 @@
 
 use meridian_batch::IdempotentProducer;
 use meridian_storage::index::{Index, IndexError, ProducerState};
+use meridian_types::generation::Generation;
 use meridian_types::home::{Segment, SegmentKind, StreamHome};
 use meridian_types::{Incarnation, Lane, Offset, Origin, Partition, ProducerId};
 
@@ -20,6 +21,7 @@ use crate::producers::{EarlierHomeProducerState, ProducerCache, ProducerKey, has
 pub(crate) struct ProducerLoad<'a> {
     pub index: &'a Index,
     pub placement: &'a dyn ShardPlacementView,
+    pub generation: &'a Generation,
     pub lane: Lane,
     pub producer: IdempotentProducer,
     pub is_transactional: bool,
@@ -41,8 +43,8 @@ impl ProducerLoad<'_> {
     ) -> Result<Vec<LaneQuery>, IndexError> {
         let key @ (stream, partition, id) = self.key();
         if replica.must_load_producer(stream, partition, id) {
-            let state = self.index.producer_state(self.lane, id)?;
-            let past_state = find_producer_in_past_incarnations(self.index, self.lane, id)?;
+            let state = self.index.full_producer_state(self.generation.stored_lane(self.lane), id)?;
+            let past_state = find_past_producer(self.index, self.generation, self.lane, id)?;
             let predates_region_restore = past_state.is_some();
             replica.load_producer(stream, partition, id, state, past_state);
             if let Some(producers) = replica.producers_mut() {
@@ -75,7 +77,7 @@ impl ProducerLoad<'_> {
     }
 
     fn key(&self) -> ProducerKey {
-        (self.lane.stream, self.lane.partition, self.producer.id)
+        (self.lane.stream, self.generation.stored_lane(self.lane).partition, self.producer.id)
     }
 
     fn query(&self, home: &StreamHome, origin: Origin) -> LaneQuery {
@@ -89,7 +91,10 @@ impl ProducerLoad<'_> {
     }
 
     fn applied_end(&self, lane: Lane) -> Result<Offset, IndexError> {
-        Ok(self.index.lane_state(lane)?.map_or(Offset::ZERO, |state| state.end_offset))
+        Ok(self
+            .index
+            .lane_state(self.generation.stored_lane(lane))?
+            .map_or(Offset::ZERO, |state| state.end_offset))
     }
 
     /// Answers a query from the fetched results, or else from this node's index.
@@ -99,7 +104,7 @@ impl ProducerLoad<'_> {
         }
         // Read the end first, so that the state is at least as new.
         let end = self.applied_end(*lane)?;
-        let state = self.index.producer_state(*lane, self.producer.id)?;
+        let state = self.index.full_producer_state(self.generation.stored_lane(*lane), self.producer.id)?;
         let is_complete = end >= *cut && state.as_ref().is_none_or(|state| !filter.needs_scan(state));
         Ok(LaneProducerState {
             origin: lane.origin,
@@ -206,9 +211,18 @@ pub fn find_producer_in_past_incarnations(
     lane: Lane,
     id: ProducerId,
 ) -> Result<Option<(Origin, ProducerState)>, IndexError> {
+    find_past_producer(index, &Generation::default(), lane, id)
+}
+
+fn find_past_producer(
+    index: &Index,
+    generation: &Generation,
+    lane: Lane,
+    id: ProducerId,
+) -> Result<Option<(Origin, ProducerState)>, IndexError> {
     for incarnation in (1..lane.origin.incarnation.0).rev().map(Incarnation) {
         let origin = Origin { incarnation, ..lane.origin };
-        if let Some(state) = index.producer_state(Lane { origin, ..lane }, id)? {
+        if let Some(state) = index.full_producer_state(generation.stored_lane(Lane { origin, ..lane }), id)? {
             return Ok(Some((origin, state)));
         }
     }

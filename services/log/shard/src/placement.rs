@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use meridian_types::generation::Generation;
 use meridian_types::home::StreamHome;
 use meridian_types::{Boot, Lane, LeaderEpoch, LogEnd, NodeId, Offset, SetVersion, ShardId, StreamId};
 
@@ -41,6 +42,22 @@ pub trait ShardPlacementView: Send + Sync + 'static {
     /// Whether the shard may still append transaction markers, state rows and events of system streams.
     fn accepts_internal_writes(&self, _shard: ShardId) -> bool {
         true
+    }
+
+    /// Returns the copy of a stream that is read and written.
+    fn active_generation(&self, _stream: StreamId) -> Generation {
+        Generation::default()
+    }
+
+    /// Whether a generation has been replaced or cancelled, which is final. False if the catalog does not know it yet.
+    fn is_generation_discarded(&self, _stream: StreamId, _generation: u32) -> bool {
+        false
+    }
+
+    /// Returns the generation to which `shard` may append a logical lane's batches. Returns `None` while the stream
+    /// switches to other shards, or if the lane is in another shard.
+    fn writable_generation(&self, _shard: ShardId, lane: Lane) -> Option<Generation> {
+        Some(self.active_generation(lane.stream))
     }
 
     fn era(&self, _lane: Lane) -> LaneEra {

@@ -64,7 +64,8 @@ pub fn read_producer_state(
     id: ProducerId,
     filter: &ProducerBatchFilter,
 ) -> Result<Option<ProducerState>, ReadError> {
-    let Some(indexed) = reader.index().producer_state(lane, id)? else { return Ok(None) };
+    let lane = reader.stored_lane(lane);
+    let Some(indexed) = reader.index().full_producer_state(lane, id)? else { return Ok(None) };
     if !filter.needs_scan(&indexed) {
         return Ok(filter.apply(indexed));
     }
@@ -132,7 +133,7 @@ fn batch_of_producer(frame: &Frame, id: ProducerId) -> Option<(ProducerEpoch, Re
         last_sequence: first.plus(header.event_count.saturating_sub(1)).get(),
         base_offset: header.base_offset,
         seq: header.seq,
-        hlc: header.hlc,
+        hlc: header.received_hlc(),
     };
     Some((view.producer_epoch(), batch))
 }

@@ -20,7 +20,7 @@ use parking_lot::{FairMutex, RwLock};
 
 use crate::digest_throttle::DigestThrottle;
 use crate::tail::UnappliedFrame;
-use crate::{FrameQuarantine, LogPoint, LogTail, RetentionHolds};
+use crate::{FrameQuarantine, LogPoint, LogTail, RetentionHolds, ShardPlacementView};
 
 /// Maximum number of index entries read in one lookup.
 const MAX_INDEX_ROWS_PER_LOOKUP: usize = 1024;
@@ -62,6 +62,8 @@ pub struct LogReader {
     retention_holds: Arc<RetentionHolds>,
     digest_throttle: Arc<FairMutex<DigestThrottle>>,
     reclaims_padding: Arc<AtomicBool>,
+    /// Selects each stream's active generation. `None` if the reader uses stored lanes.
+    pub(crate) placement: Option<Arc<dyn ShardPlacementView>>,
 }
 
 /// Consecutive frames of a lane.
@@ -126,6 +128,7 @@ impl LogReader {
         let (tails, quarantine, retention_holds, digest_throttle) = Default::default();
         Self {
             reclaims_padding: Arc::default(),
+            placement: None,
             index,
             volume,
             tails,
@@ -133,6 +136,10 @@ impl LogReader {
             retention_holds,
             digest_throttle,
         }
+    }
+
+    pub(crate) fn with_placement(self, placement: Option<Arc<dyn ShardPlacementView>>) -> Self {
+        Self { placement, ..self }
     }
 
     /// Returns the set of damaged applied frames. Reads add any damage that they detect.
@@ -379,6 +386,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index or the frame cannot be read.
     pub fn header_at_offset(&self, lane: Lane, offset: Offset) -> Result<Option<FrameHeader>, ReadError> {
+        let lane = self.stored_lane(lane);
         let frame = self.index.read_lane(lane, offset, 1)?.pop();
         match frame.filter(|frame| frame.base_offset <= offset) {
             // Log compaction may have replaced the frame since the lookup.
@@ -394,6 +402,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn batch_start_offset(&self, lane: Lane, offset: Offset) -> Result<Offset, ReadError> {
+        let lane = self.stored_lane(lane);
         Ok(self.index.read_lane(lane, offset, 1)?.pop().map_or(offset, |frame| frame.base_offset.min(offset)))
     }
 
@@ -403,6 +412,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn first_stored_offset(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
+        let lane = self.stored_lane(lane);
         if state.dropped_bytes == 0 || state.start_offset == state.end_offset {
             return Ok(state.start_offset);
         }
@@ -437,6 +447,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn compaction_progress(&self, lane: Lane) -> Result<Option<Vec<u8>>, ReadError> {
+        let lane = self.stored_lane(lane);
         Ok(self.index.compaction_progress(lane)?)
     }
 
@@ -445,6 +456,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be written.
     pub fn put_compaction_progress(&self, lane: Lane, progress: &[u8]) -> Result<(), ReadError> {
+        let lane = self.stored_lane(lane);
         Ok(self.index.put_compaction_progress(lane, progress)?)
     }
 
@@ -494,6 +506,7 @@ impl LogReader {
         from: Offset,
         max_bytes: usize,
     ) -> Option<LaneFrames> {
+        let lane = self.stored_lane(lane);
         let (frames, lane_end_offset) = self.tail(shard)?.lane_frames(lane, from, max_bytes)?;
         Some(LaneFrames { frames, lane_end_offset, trailing_hole_len: 0 })
     }
@@ -504,6 +517,7 @@ impl LogReader {
     /// # Errors
     /// [`ReadError`] if the first frame cannot be read.
     pub fn lane_frames(&self, lane: Lane, from: Offset, max_bytes: usize) -> Result<LaneFrames, ReadError> {
+        let lane = self.stored_lane(lane);
         let Some(state) = self.index.lane_state(lane)? else { return Ok(LaneFrames::default()) };
         let (mut next_offset, mut previous_ends) = (from, Vec::new());
         let next_locations = |count| {
@@ -528,6 +542,7 @@ impl LogReader {
 
     /// Like [`LogReader::lane_end_at`], but from memory only. Returns `None` if the frames are not cached.
     pub fn cached_lane_end_at(&self, shard: ShardId, lane: Lane, seq: Seq) -> Option<Offset> {
+        let lane = self.stored_lane(lane);
         self.tail(shard)?.lane_end_at(lane, seq)
     }
 
@@ -536,6 +551,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn lane_end_at(&self, lane: Lane, seq: Seq, mut end: Offset) -> Result<Offset, ReadError> {
+        let lane = self.stored_lane(lane);
         // The result is usually near the end, so search backwards in growing steps before bisecting.
         let (mut low, mut high, mut step) = (0_u64, end.0, 1_u64);
         while low < high {
@@ -555,6 +571,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn seq_before_offset(&self, lane: Lane, end: Offset) -> Result<Option<Seq>, ReadError> {
+        let lane = self.stored_lane(lane);
         let frame = self.index.read_lane(lane, Offset(end.0.saturating_sub(1)), 1)?.pop();
         match frame {
             Some(frame) if frame.base_offset < end => Ok(Some(frame.seq)),
@@ -566,7 +583,8 @@ impl LogReader {
     /// Returns the lanes of a shard that have applied frames after `seq`, up to `through`, from memory only. `None` if
     /// the cache does not reach back that far.
     pub fn lanes_written_after(&self, shard: ShardId, seq: Seq, through: Seq) -> Option<BTreeSet<Lane>> {
-        self.tail(shard)?.lanes_written_after(seq, through)
+        let lanes = self.tail(shard)?.lanes_written_after(seq, through)?;
+        Some(lanes.into_iter().filter_map(|lane| self.logical_lane(lane)).collect())
     }
 
     /// Reads the frames that `next_locations` lists, up to `max_bytes`. A read for replication may fetch a whole span
@@ -644,6 +662,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn lane_state(&self, lane: Lane) -> Result<Option<LaneState>, ReadError> {
+        let lane = self.stored_lane(lane);
         Ok(self.index.lane_state(lane)?)
     }
 
@@ -657,6 +676,7 @@ impl LogReader {
         from: Offset,
         to: Offset,
     ) -> Result<TransactionStatuses, ReadError> {
+        let lane = self.stored_lane(lane);
         Ok(self.index.transaction_statuses(lane, from, to)?)
     }
 
@@ -666,6 +686,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn last_stable_offset(&self, lane: Lane, state: &LaneState) -> Result<Offset, ReadError> {
+        let lane = self.stored_lane(lane);
         let Some(first) = self.index.first_open_transaction_offset(lane)? else {
             return Ok(state.end_offset);
         };
@@ -680,6 +701,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn lane_has_transactions(&self, lane: Lane) -> Result<bool, ReadError> {
+        let lane = self.stored_lane(lane);
         Ok(self.index.lane_has_transactions(lane)?)
     }
 
@@ -688,7 +710,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn open_transactions(&self) -> Result<Vec<(Lane, OpenTransaction)>, ReadError> {
-        Ok(self.index.open_transactions()?)
+        Ok(self.active_rows(self.index.open_transactions()?))
     }
 
     /// Returns up to `limit` producers of a lane in ID order, starting at `from`.
@@ -701,7 +723,8 @@ impl LogReader {
         from: ProducerId,
         limit: usize,
     ) -> Result<Vec<(ProducerId, ProducerState)>, ReadError> {
-        Ok(self.index.producers_of(lane, from, limit)?)
+        let lane = self.stored_lane(lane);
+        Ok(self.index.full_producers_of(lane, from, limit)?)
     }
 
     /// Returns the lanes of a stream that have data on this node.
@@ -709,7 +732,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn lanes_of(&self, stream: StreamId) -> Result<Vec<(Lane, LaneState)>, ReadError> {
-        Ok(self.index.lanes_of(stream)?)
+        Ok(self.active_rows(self.index.lanes_of(stream)?))
     }
 
     /// Returns all lanes that this node knows. This includes the lanes of deleted streams, because lane state is never
@@ -718,7 +741,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn all_lanes(&self) -> Result<Vec<(Lane, LaneState)>, ReadError> {
-        Ok(self.index.all_lanes()?)
+        Ok(self.active_rows(self.index.all_lanes()?))
     }
 
     /// Returns the tracker of which streams have partition barriers.
@@ -736,6 +759,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn offset_at_time(&self, lane: Lane, time: Timestamp) -> Result<Option<Offset>, ReadError> {
+        let lane = self.stored_lane(lane);
         Ok(self.index.offset_at_time(lane, time)?)
     }
 }

@@ -277,7 +277,7 @@ impl LogReader {
             if let Some(old_location) = self.index().frame_location(shard, header.seq)?
                 && (header.is_compacted() || old_location.len != location.len)
             {
-                self.index().clear_compaction_progress(header.lane())?;
+                self.index().clear_compaction_progress(header.stored_lane())?;
                 let result = CompactionResult {
                     file_number: CompactionResult::NO_FILE,
                     moved_frames: vec![(header, old_location, location)],
@@ -376,7 +376,7 @@ impl LogReader {
                 if header.kind == FrameKind::Events
                     && self
                         .index()
-                        .lane_state(header.lane())?
+                        .lane_state(header.stored_lane())?
                         .is_some_and(|state| header.next_offset() <= state.start_offset)
                 {
                     self.index().record_dead_bytes(dead_bytes.into(), header.hlc.time())?;

@@ -58,7 +58,8 @@ impl LaneRetention {
         lane: Lane,
         state: &LaneState,
     ) -> Result<bool, ReadError> {
-        let Some(&(offset, hlc)) = self.trim_anchors.get(&lane) else { return Ok(true) };
+        let anchor = reader.logical_lane(lane).and_then(|logical| self.trim_anchors.get(&logical));
+        let Some(&(offset, hlc)) = anchor else { return Ok(true) };
         // An event before the anchor can be newer than the anchor only if it was written after a rollback.
         let is_older_up_to = |end: Offset| -> Result<bool, ReadError> {
             let last = readable_header(reader.header_at_offset(lane, Offset(end.0.saturating_sub(1))))?;
@@ -87,6 +88,7 @@ impl LaneRetention {
         state: &LaneState,
         now: Timestamp,
     ) -> Result<Offset, ReadError> {
+        let lane = reader.stored_lane(lane);
         let expired = self.expired_offsets(reader, lane, state, now)?;
         Ok(reader.retention_holds().first_offset_held_for_mirrors(
             reader.index(),
@@ -103,26 +105,28 @@ impl LaneRetention {
         state: &LaneState,
         now: Timestamp,
     ) -> Result<Range<Offset>, ReadError> {
-        if self.is_deleted {
+        if self.is_deleted || reader.is_discarded(lane) {
             return Ok(state.end_offset..state.end_offset);
         }
         let mut start_offset = state.start_offset;
-        if lane.partition == ORDER_PARTITION {
+        // A copy that is not active yet keeps all of its events.
+        let Some(logical) = reader.logical_lane(lane) else { return Ok(start_offset..start_offset) };
+        if logical.partition == ORDER_PARTITION {
             let holds = reader.retention_holds();
-            let Some((needed_from, stored_at)) = holds.take_order_lane_trim_limit(lane) else {
+            let Some((needed_from, stored_at)) = holds.take_order_lane_trim_limit(logical) else {
                 return Ok(start_offset..start_offset);
             };
             let older_end = first_offset_after_time(reader, lane, state, start_offset, stored_at)?;
             return Ok(start_offset..needed_from.min(older_end).max(start_offset));
         }
         if let Some(trim_cursor) = &self.trim_cursor
-            && trim_cursor.next(lane.origin, lane.partition) > start_offset
-            && (trim_cursor.next(lane.origin, lane.partition)
+            && trim_cursor.next(logical.origin, logical.partition) > start_offset
+            && (trim_cursor.next(logical.origin, logical.partition)
                 <= reader.index().deletions().deleted_before(lane)
                 || self.has_trimmed_history(reader, lane, state)?)
         {
             start_offset =
-                trim_cursor.next(lane.origin, lane.partition).clamp(start_offset, state.end_offset);
+                trim_cursor.next(logical.origin, logical.partition).clamp(start_offset, state.end_offset);
         }
         let (trim_point, lane_key) = (start_offset, (lane, state.shard));
         if let Some(retained_bytes) =
@@ -182,6 +186,7 @@ pub fn start_offset_for_size_limit(
     state: &LaneState,
     retained_bytes: u64,
 ) -> Result<Offset, ReadError> {
+    let lane = reader.stored_lane(lane);
     let (mut start, mut stored_bytes) =
         (state.start_offset, state.total_bytes.saturating_sub(state.dropped_bytes));
     while stored_bytes > retained_bytes {
@@ -212,7 +217,7 @@ fn end_of_later_frame_up_to(
     for doubling in 0..u64::BITS {
         let frame = reader.index().read_lane(lane, from, 1).ok()?.pop()?;
         if let Ok(Some(header)) = reader.frame_header(frame.shard, frame.seq) {
-            return (header.hlc.time() <= cutoff).then(|| frame.next_offset());
+            return (header.received_hlc().time() <= cutoff).then(|| frame.next_offset());
         }
         from = Offset(frame.next_offset().0.saturating_add(1 << doubling));
     }
@@ -254,6 +259,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index or the header cannot be read.
     pub fn first_header_from(&self, lane: Lane, from: Offset) -> Result<Option<FrameHeader>, ReadError> {
+        let lane = self.stored_lane(lane);
         let frame = self.index().read_lane(lane, from, 1)?.pop();
         frame.map_or(Ok(None), |frame| self.frame_header(frame.shard, frame.seq))
     }
@@ -263,6 +269,7 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn payload_bytes_between(&self, lane: Lane, mut from: Offset, end: Offset) -> Result<u64, ReadError> {
+        let lane = self.stored_lane(lane);
         const FRAMES_PER_PAGE: usize = 1024;
         let mut bytes = 0;
         while from < end {
@@ -288,6 +295,7 @@ pub fn first_offset_after_time(
     current_start_offset: Offset,
     cutoff: Timestamp,
 ) -> Result<Offset, ReadError> {
+    let lane = reader.stored_lane(lane);
     if state.last_hlc.time() <= cutoff {
         return Ok(state.end_offset);
     }
@@ -303,7 +311,7 @@ pub fn first_offset_after_time(
             continue;
         };
         let received_at = match reader.frame_header(frame.shard, frame.seq) {
-            Ok(header) => header.map(|header| header.hlc.time()),
+            Ok(header) => header.map(|header| header.received_hlc().time()),
             Err(error) => {
                 low = end_of_later_frame_up_to(reader, lane, frame.next_offset(), cutoff).ok_or(error)?;
                 continue;

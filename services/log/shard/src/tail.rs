@@ -112,7 +112,7 @@ impl LogTail {
         let state = &mut *state;
         while let Some(evicted_frame) = state.applied_frames.pop_front_if(|frame| frame.header.seq <= through)
         {
-            let lane = evicted_frame.header.lane();
+            let lane = evicted_frame.header.stored_lane();
             if let Some(frames) = state.frame_positions_by_lane.get_mut(&lane) {
                 while frames.pop_front_if(|(_, seq)| *seq <= evicted_frame.header.seq).is_some() {}
                 if frames.is_empty() {
@@ -213,7 +213,7 @@ impl LogTail {
             .skip(position)
             .take_while(|frame| frame.header.seq <= through)
             .filter(|frame| frame.header.kind == FrameKind::Events);
-        Some(event_frames.map(|frame| frame.header.lane()).collect())
+        Some(event_frames.map(|frame| frame.header.stored_lane()).collect())
     }
 
     /// Returns the applied frames starting at `from`, up to `max_bytes` but at least one. `None` if `from` is not
@@ -296,9 +296,12 @@ impl TailState {
             self.frame_positions_by_lane.clear();
         }
         let header = &frame.header;
-        if header.kind == FrameKind::Events {
+        if header.is_gap() {
+            // Only the index knows about gaps.
+            self.frame_positions_by_lane.remove(&header.stored_lane());
+        } else if header.kind == FrameKind::Events {
             self.frame_positions_by_lane
-                .entry(header.lane())
+                .entry(header.stored_lane())
                 .or_default()
                 .push_back((header.previous_end(), header.seq));
         }
@@ -432,7 +435,7 @@ mod tests {
             header.base_offset = Offset((seq - 1) / 2 * 2);
             push(&tail, frame);
         }
-        let lane = tick_frame(2).header.lane();
+        let lane = tick_frame(2).header.stored_lane();
         let cached_seqs = |from, max_bytes| {
             tail.lane_frames(lane, Offset(from), max_bytes).map(|(frames, end)| {
                 (frames.iter().map(|frame| frame.header.seq.0).collect::<Vec<_>>(), end.0)
@@ -453,7 +456,7 @@ mod tests {
     #[test]
     fn finds_a_lane_end_as_of_a_cached_frame() {
         let (tail, lane) =
-            (TailCache::new(3 * cache_bytes_per_frame()).new_tail(), tick_frame(1).header.lane());
+            (TailCache::new(3 * cache_bytes_per_frame()).new_tail(), tick_frame(1).header.stored_lane());
         for seq in 1..=5 {
             let mut frame = tick_frame(seq);
             (frame.header.kind, frame.header.base_offset, frame.header.event_count) =

@@ -17,7 +17,7 @@ pub(crate) struct TracedFrame {
 impl TracedFrame {
     /// Starts timing a frame that was just appended. Returns `None` unless it is an Events frame.
     pub fn new(frame: &Frame) -> Option<Box<Self>> {
-        let is_batch = frame.header.kind == FrameKind::Events;
+        let is_batch = frame.header.kind == FrameKind::Events && !frame.header.is_copied();
         is_batch.then(|| Box::new(Self { frame: frame.clone(), appended_at: SystemTime::now() }))
     }
 

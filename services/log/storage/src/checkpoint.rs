@@ -343,7 +343,7 @@ impl DroppedFrameRun {
             end_offset: header.next_offset(),
             event_count: u64::from(header.event_count),
             payload_bytes: u64::from(header.original().payload_len),
-            last_hlc: header.hlc,
+            last_hlc: header.received_hlc(),
             last_timestamp: timestamp,
         };
         self.lanes

@@ -130,7 +130,7 @@ impl FileCompactionPlan {
             for (header, location) in frames.into_values() {
                 let is_live = match header.kind {
                     FrameKind::Events => {
-                        let lane = header.lane();
+                        let lane = header.stored_lane();
                         let lane_start = match lane_starts.get(&lane) {
                             Some(lane_start) => *lane_start,
                             None => {
@@ -155,7 +155,7 @@ impl FileCompactionPlan {
                 } else {
                     compaction.push_dropped_frame_run(summarise_dropped_frame(&header, location, volume)?);
                     if header.kind == FrameKind::Events {
-                        trimmed_lanes.insert(header.lane());
+                        trimmed_lanes.insert(header.stored_lane());
                     }
                 }
             }
@@ -186,7 +186,7 @@ impl FileCompactionPlan {
         for header in removed_frames {
             plan.push_dropped_frame_run(DroppedFrameRun::for_compacted_frame(header));
         }
-        for lane in removed_frames.iter().map(FrameHeader::lane).collect::<BTreeSet<_>>() {
+        for lane in removed_frames.iter().map(FrameHeader::stored_lane).collect::<BTreeSet<_>>() {
             plan.add_producer_batches_to_checkpoints(lane, index)?;
         }
         plan.merge_adjacent_checkpoints(shard, file_number, index, volume)?;
@@ -369,7 +369,7 @@ fn summarise_dropped_frame(
     if header.kind != FrameKind::Checkpoint {
         // Use the frame's HLC time in place of the producer's timestamp, which could only be found by reading the
         // payload.
-        return Ok(DroppedFrameRun::new(header, header.hlc.time()));
+        return Ok(DroppedFrameRun::new(header, header.received_hlc().time()));
     }
     let (shard, seq) = (header.shard_id(), header.seq);
     let frame = volume.read_expected_frame(location, shard, seq)?;

@@ -8,7 +8,7 @@
 //! | offset | bytes | field |
 //! | --- | --- | --- |
 //! | 0 | 1 | kind ([`FrameKind`]); 0x80 and above are volume records ([`crate::record`]), never frames |
-//! | 1 | 1 | version: 1, 2 if the header has an extension, or 3 if the frame is compacted |
+//! | 1 | 1 | version: 1, 2 if the header has an extension, 3 if the frame is compacted, or 4 if it is a copy |
 //! | 2 | 2 | shard number |
 //! | 4 | 4 | origin: region in the high 16 bits, incarnation in the low |
 //! | 8 | 8 | seq |
@@ -30,6 +30,9 @@
 //!
 //! Log compaction replaces a frame's batch with a part of it. The extension of such a *compacted* frame has 8 more bytes:
 //! the original payload's length u32 ‖ crc32c u32. Its chain hash is that of the original header.
+//!
+//! A stream's move copies its frames. The extension of a copy has all of these fields, and 16 more bytes: the HLC of the
+//! first append u64 ‖ the lane's origin u32 ‖ 1 for a gap, or else 0, u32.
 
 use std::ops::Deref;
 
@@ -42,13 +45,15 @@ use xxhash_rust::xxh3::xxh3_128;
 
 pub const FRAME_HEADER_BYTES: usize = 88;
 /// The length of a header with its extension.
-pub const MAX_FRAME_HEADER_BYTES: usize = FRAME_HEADER_BYTES + COMPACTED_EXTENSION_BYTES;
+pub const MAX_FRAME_HEADER_BYTES: usize = FRAME_HEADER_BYTES + COPIED_EXTENSION_BYTES;
 /// Maximum payload size: the batch size limit plus headroom for other frame kinds.
 pub const MAX_FRAME_PAYLOAD_BYTES: usize = 16 * 1024 * 1024;
 /// The version of a frame without a [`HeaderExtension`].
 pub const FRAME_VERSION: u8 = 1;
 const EXTENDED_FRAME_VERSION: u8 = 2;
 const COMPACTED_FRAME_VERSION: u8 = 3;
+const COPIED_FRAME_VERSION: u8 = 4;
+const COPIED_EXTENSION_BYTES: usize = 40;
 const EXTENSION_BYTES: usize = 16;
 const COMPACTED_EXTENSION_BYTES: usize = 24;
 
@@ -155,12 +160,27 @@ pub struct HeaderExtension {
     pub original_payload_len: u32,
     /// The payload's crc32c before log compaction.
     pub original_payload_crc: u32,
+    /// Set if a stream's move has written the frame.
+    pub source: Option<CopySource>,
+}
+
+/// The provenance of a copied frame. Further moves preserve it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CopySource {
+    /// The HLC of the frame that first stored the batch in this cluster.
+    pub hlc: Hlc,
+    /// The origin of the logical lane.
+    pub origin: Origin,
+    /// Whether the frame has no batch. Its hole and its one offset then stand for events that the source lacks.
+    pub is_gap: bool,
 }
 
 impl HeaderExtension {
     /// Returns the version of a frame with this extension, and the extension's stored length.
     fn version_and_len(self) -> (u8, usize) {
-        if self.original_payload_len > 0 {
+        if self.source.is_some() {
+            (COPIED_FRAME_VERSION, COPIED_EXTENSION_BYTES)
+        } else if self.original_payload_len > 0 {
             (COMPACTED_FRAME_VERSION, COMPACTED_EXTENSION_BYTES)
         } else if self == Self::default() {
             (FRAME_VERSION, 0)
@@ -170,12 +190,17 @@ impl HeaderExtension {
     }
 
     /// Encodes all fields. A frame stores as many of the bytes as its version has.
-    fn encode(self) -> [u8; COMPACTED_EXTENSION_BYTES] {
-        let mut out = [0; COMPACTED_EXTENSION_BYTES];
+    fn encode(self) -> [u8; COPIED_EXTENSION_BYTES] {
+        let mut out = [0; COPIED_EXTENSION_BYTES];
         out[..8].copy_from_slice(&self.hole_len.to_le_bytes());
         out[8..16].copy_from_slice(&self.original_hlc.0.to_le_bytes());
         out[16..20].copy_from_slice(&self.original_payload_len.to_le_bytes());
-        out[20..].copy_from_slice(&self.original_payload_crc.to_le_bytes());
+        out[20..24].copy_from_slice(&self.original_payload_crc.to_le_bytes());
+        if let Some(source) = self.source {
+            out[24..32].copy_from_slice(&source.hlc.0.to_le_bytes());
+            out[32..36].copy_from_slice(&source.origin.to_u32().to_le_bytes());
+            out[36] = source.is_gap.into();
+        }
         out
     }
 
@@ -185,16 +210,24 @@ impl HeaderExtension {
         let Some(stored) = frame_bytes.get(FRAME_HEADER_BYTES..needed_bytes) else {
             return Err(FrameError::Truncated { available_bytes: frame_bytes.len(), needed_bytes });
         };
-        let mut bytes = [0; COMPACTED_EXTENSION_BYTES];
+        let mut bytes = [0; COPIED_EXTENSION_BYTES];
         bytes[..len].copy_from_slice(stored);
         let extension = Self {
             hole_len: u64_at(&bytes, 0),
             original_hlc: Hlc(u64_at(&bytes, 8)),
             original_payload_len: u32_at(&bytes, 16),
             original_payload_crc: u32_at(&bytes, 20),
+            source: (len == COPIED_EXTENSION_BYTES).then(|| CopySource {
+                hlc: Hlc(u64_at(&bytes, 24)),
+                origin: Origin::from_u32(u32_at(&bytes, 32)),
+                is_gap: bytes[36] == 1,
+            }),
         };
         if crc32c(stored) != crc || extension.version_and_len().1 != len || (payload_len as usize) < len {
             return Err(FrameError::HeaderCrcMismatch);
+        }
+        if u32_at(&bytes, 36) > 1 {
+            return Err(FrameError::ReservedFieldSet);
         }
         Ok(extension)
     }
@@ -232,6 +265,7 @@ pub struct FrameHeader {
     pub tenant: TenantId,
     /// The frame's stream, or 0 if it belongs to no stream.
     pub stream: StreamId,
+    /// The partition of the [stored lane](meridian_types::generation).
     pub partition: Partition,
     /// The offset of the first event.
     pub base_offset: Offset,
@@ -251,8 +285,34 @@ impl FrameHeader {
         ShardId { origin: self.origin, no: self.shard }
     }
 
-    /// Returns the lane of an `Events` frame.
+    /// Returns the logical lane of an `Events` frame, whichever generation the frame belongs to.
     pub fn lane(&self) -> Lane {
+        let origin = self.extension.source.map_or(self.origin, |source| source.origin);
+        Lane { stream: self.stream, partition: self.partition.logical(), origin }
+    }
+
+    /// When this cluster first stored the batch. Retention counts from this time.
+    pub fn received_hlc(&self) -> Hlc {
+        self.extension.source.map_or(self.hlc, |source| source.hlc)
+    }
+
+    /// Whether the batch was restored from a backup.
+    pub fn is_restored(&self) -> bool {
+        self.extension.original_hlc != Hlc::ZERO
+    }
+
+    /// Whether a stream's move has written the frame.
+    pub fn is_copied(&self) -> bool {
+        self.extension.source.is_some()
+    }
+
+    /// See [`CopySource::is_gap`]. Reads by lane never return such a frame.
+    pub fn is_gap(&self) -> bool {
+        self.extension.source.is_some_and(|source| source.is_gap)
+    }
+
+    /// Returns the lane under which an `Events` frame is indexed.
+    pub fn stored_lane(&self) -> Lane {
         Lane { stream: self.stream, partition: self.partition, origin: self.origin }
     }
 
@@ -263,7 +323,7 @@ impl FrameHeader {
 
     /// When the batch was first received, which may have been in another cluster. Increases within the lane.
     pub fn event_hlc(&self) -> Hlc {
-        if self.extension.original_hlc == Hlc::ZERO { self.hlc } else { self.extension.original_hlc }
+        if self.is_restored() { self.extension.original_hlc } else { self.received_hlc() }
     }
 
     /// The length of the header with its extension.
@@ -342,6 +402,9 @@ impl FrameHeader {
             }
             (COMPACTED_FRAME_VERSION, crc) => {
                 HeaderExtension::decode(bytes, COMPACTED_EXTENSION_BYTES, crc, payload_len)?
+            }
+            (COPIED_FRAME_VERSION, crc) => {
+                HeaderExtension::decode(bytes, COPIED_EXTENSION_BYTES, crc, payload_len)?
             }
             (version, _) => return Err(FrameError::UnsupportedVersion(version)),
         };
@@ -429,7 +492,7 @@ impl Frame {
         let mut header = self.header.original();
         header.extension.original_payload_len = header.payload_len;
         header.extension.original_payload_crc = header.payload_crc;
-        (COMPACTED_EXTENSION_BYTES + batch.len() <= MAX_FRAME_PAYLOAD_BYTES)
+        (COPIED_EXTENSION_BYTES + batch.len() <= MAX_FRAME_PAYLOAD_BYTES)
             .then(|| Self::with_payload(header, batch))
     }
 

@@ -29,7 +29,7 @@ pub use aligned::BLOCK_BYTES;
 pub use checkpoint::{DroppedFrameRun, DroppedLaneSummary};
 pub use disk::{Disk, DiskFile, PowerLossMode, ReadOnlyDisk, RealDisk, SimDisk};
 pub use frame::{
-    ChainHash, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, HeaderExtension,
+    ChainHash, CopySource, FRAME_HEADER_BYTES, Frame, FrameError, FrameHeader, FrameKind, HeaderExtension,
     MAX_FRAME_HEADER_BYTES, MAX_FRAME_PAYLOAD_BYTES,
 };
 pub use identity::{DISK_FORMAT_VERSION, DiskIdentity, IdentityError, VolumeCrcSecret};

@@ -13,6 +13,11 @@ use crate::state_row::StateRow;
 /// The first byte of a row's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BarrierRowKind {
+    /// Holds what a copied lane's frames do not: a producer's state, or the totals of the copy. Its key has the stored
+    /// partition in place of a partition count, followed by the ID of any producer.
+    CopiedState = 247,
+    /// Like `MoveFence`, for a move to other shards. It also stops markers and order records.
+    CopyFence = 248,
     /// Precedes a restored stream's batches, and stops a leader whose catalog lacks the restore. Its key has the era in
     /// place of a partition count.
     EraFence = 249,
@@ -53,9 +58,15 @@ pub fn move_fence_rows(stream: StreamId, revision: u64, stored: &[StateRow]) -> 
     deletion.into_iter().chain([StateRow { key: key.into(), value: Bytes::from_static(&[1]) }]).collect()
 }
 
+/// Returns the row that stops all of a stream's batches on a leader whose catalog lacks the write `revision`.
+pub fn copy_fence_row(stream: StreamId, revision: u64) -> StateRow {
+    let key = BarrierRowKind::CopyFence.key(stream, u32::try_from(revision).unwrap_or(u32::MAX));
+    StateRow { key: key.into(), value: Bytes::from_static(&[1]) }
+}
+
 /// Returns the stream and the number in the key of a [`BarrierRowKind`], or `None` for any other key.
 pub fn parse_barrier_key(mut key: &[u8]) -> Option<(StreamId, u32)> {
-    let kinds = (BarrierRowKind::EraFence as u8)..=(BarrierRowKind::Barrier as u8);
+    let kinds = (BarrierRowKind::CopiedState as u8)..=(BarrierRowKind::Barrier as u8);
     key.try_get_u8().ok().filter(|kind| kinds.contains(kind))?;
     Some((StreamId(key.try_get_u64().ok()?), key.try_get_u32().ok()?))
 }

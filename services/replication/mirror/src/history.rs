@@ -30,10 +30,10 @@ impl HistoryLimit {
     /// Replaces each run of excluded frames among the consecutive `frames` with a checkpoint. The state of groups and
     /// queues is never replaced, nor are the events of compact-only streams.
     pub fn replace_excluded_frames(&self, frames: Vec<Frame>) -> Vec<Frame> {
-        replace_with_checkpoints(frames, |&FrameHeader { kind, origin, tenant, stream, hlc, .. }| {
-            kind == FrameKind::Events
-                && self.excludes(origin, tenant, hlc)
-                && !self.compact_only_streams.contains(&stream)
+        replace_with_checkpoints(frames, |header: &FrameHeader| {
+            header.kind == FrameKind::Events
+                && self.excludes(header.origin, header.tenant, header.received_hlc())
+                && !self.compact_only_streams.contains(&header.stream)
         })
     }
 }

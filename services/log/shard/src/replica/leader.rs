@@ -112,6 +112,11 @@ impl Leader {
         }
     }
 
+    /// Acknowledges a request once the log's last frame, which `ack` describes, is committed.
+    pub fn await_commit(&mut self, request_id: RequestId, ack: PublishAck) {
+        self.pending_acks.push_back(PendingAck { request_id, ack });
+    }
+
     pub fn acknowledge_committed(&mut self, committed_seq: Seq, out: &mut Vec<ReplicaEffect>) {
         let to_ack_effect =
             |pending: &PendingAck| ReplicaEffect::Ack { request_id: pending.request_id, ack: pending.ack };
@@ -233,7 +238,7 @@ impl Replica {
             return send_rejection(PublishRejection::NotLeader);
         };
         let epoch = leader.epoch;
-        let lane = Lane { stream, partition, origin: self.shard.origin };
+        let lane = Lane { stream, partition: partition.logical(), origin: self.shard.origin };
         let lane_end = self.log.next_offset((stream, partition));
         if let Some(position) = position
             && position.offset.0.saturating_add(u64::from(event_count)) <= lane_end.0
@@ -346,7 +351,7 @@ impl Replica {
             position.map_or(lane_end.advanced_to_era(context.era.number), |position| position.offset);
         // An order record depends on the previous record, so its batch states the offset that it must get. Reject the
         // record if the offset differs, because its writer is then out of date.
-        if partition == ORDER_PARTITION
+        if lane.partition == ORDER_PARTITION
             && position.is_none()
             && !BatchView::new(&batch).is_ok_and(|view| view.base_offset() == base_offset)
         {

@@ -9,6 +9,7 @@
 //! - The replica responds to a fence with its synced log end, and only after the promise is synced.
 //! - The replica never truncates applied frames, because they are committed.
 
+mod copy;
 mod doubt;
 mod follower;
 mod leader;

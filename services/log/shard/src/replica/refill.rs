@@ -18,6 +18,7 @@ const MAX_FENCES_PER_FRAME: usize = 4096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaneMarker {
     pub tenant: TenantId,
+    /// A stored lane.
     pub lane: Lane,
     /// The marker follows a hole if the lane ends before this offset.
     pub min_offset: Offset,

@@ -39,6 +39,8 @@ pub(super) struct LeaderBarriers {
     barrier_counts: BTreeMap<StreamId, u32>,
     /// The revision of each stream's last move fence from an earlier epoch. This node's catalog has those of this epoch.
     fenced_revisions: BTreeMap<StreamId, u32>,
+    /// Like `fenced_revisions`, for the fences of moves to other shards.
+    fenced_copy_revisions: BTreeMap<StreamId, u32>,
     /// The era of each stream's last era fence.
     fenced_eras: BTreeMap<StreamId, u32>,
     /// The number of retry rows, by lane and start of the span. Loaded on demand.
@@ -48,6 +50,7 @@ pub(super) struct LeaderBarriers {
 /// A batch that needs a retry row if the replica appends it.
 pub(super) struct PossibleRetry {
     lane: Lane,
+    stored_partition: Partition,
     span_start: Offset,
     offset: Offset,
     batch: Bytes,
@@ -87,6 +90,8 @@ impl ShardTaskState {
             let mut fenced_revisions = BTreeMap::new();
             fenced_revisions.extend(self.stored_barrier_keys(&[BarrierRowKind::MoveFence as u8]));
             self.barriers = LeaderBarriers { epoch, seals, fenced_revisions, ..LeaderBarriers::default() };
+            let copy_fences = self.stored_barrier_keys(&[BarrierRowKind::CopyFence as u8]);
+            self.barriers.fenced_copy_revisions.extend(copy_fences);
             let era_fences = self.stored_barrier_keys(&[BarrierRowKind::EraFence as u8]);
             self.barriers.fenced_eras.extend(era_fences);
             match last_recovered_hlc(&self.task.index, self.task.shard) {
@@ -101,6 +106,12 @@ impl ShardTaskState {
     pub(super) fn fenced_home_revision(&mut self, stream: StreamId) -> u64 {
         self.load_seals();
         self.barriers.fenced_revisions.get(&stream).copied().map_or(0, u64::from)
+    }
+
+    /// Returns the stream's write revision that this node must know before it appends any batch, or 0.
+    pub(super) fn fenced_copy_revision(&mut self, stream: StreamId) -> u64 {
+        self.load_seals();
+        self.barriers.fenced_copy_revisions.get(&stream).copied().map_or(0, u64::from)
     }
 
     /// Returns the era of a batch's lane, unless a restore forbids the batch. Appends the era's fence if it is missing.
@@ -200,12 +211,17 @@ impl ShardTaskState {
     pub(super) fn append_seal(&mut self, stream: StreamId, partition_count: u32) {
         let first_lane = Lane { stream, partition: Partition(0), origin: self.task.shard.origin };
         if self.load_seals()
+            && self.task.placement.write_state(stream).revision >= self.fenced_copy_revision(stream)
             && !self.task.placement.era(first_lane).is_restoring
             && self.task.placement.accepts_internal_writes(self.task.shard)
             && self.barriers.seals.insert((stream, partition_count))
         {
             let replica = &self.task.replica;
-            let ends = (0..partition_count).map(|no| replica.next_offset(stream, Partition(no))).collect();
+            let generation = self.task.placement.active_generation(stream);
+            let lanes = (0..partition_count).map(|no| Lane { partition: Partition(no), ..first_lane });
+            let ends = lanes
+                .map(|lane| replica.next_offset(stream, generation.stored_lane(lane).partition))
+                .collect();
             let seal = PartitionBarrier::seal(ends, replica.last_hlc(), self.barriers.recovered_hlc);
             self.append_row(seal.to_row(BarrierRowKind::Seal, stream), Timestamp(0));
         }
@@ -229,13 +245,14 @@ impl ShardTaskState {
     pub(super) fn possible_retry(
         &mut self,
         publish: &ShardPublishRequest,
+        stored_partition: Partition,
         home: &StreamHome,
         era: LaneEra,
     ) -> Option<PossibleRetry> {
         let (stream, partition, origin) = (publish.stream, publish.partition, self.task.shard.origin);
         let producer = publish.producer.filter(|_| home.term > 1 && publish.position.is_none())?;
         let span_start = home.ordered_end(partition, origin);
-        let key = (stream, partition, producer.id);
+        let key = (stream, stored_partition, producer.id);
         let needs_row = self.task.replica.producers_mut()?.is_new_since(key, producer.epoch, span_start)
             && expects_late_events(home)
             // Retry rows need the same feature level as barriers.
@@ -243,7 +260,8 @@ impl ShardTaskState {
         needs_row.then(|| PossibleRetry {
             lane: Lane { stream, partition, origin },
             span_start,
-            offset: self.task.replica.next_offset(stream, partition).advanced_to_era(era.number),
+            stored_partition,
+            offset: self.task.replica.next_offset(stream, stored_partition).advanced_to_era(era.number),
             batch: publish.batch.clone(),
             is_repartitioned: publish.partitioning.is_some_and(|choice| choice.probed_home_term > 0),
         })
@@ -252,9 +270,9 @@ impl ShardTaskState {
     /// Appends the row of the batch that the replica has just handled, unless it was rejected or was a duplicate.
     pub(super) fn append_retry_row(
         &mut self,
-        PossibleRetry { lane, span_start, offset, batch, is_repartitioned }: PossibleRetry,
+        PossibleRetry { lane, stored_partition, span_start, offset, batch, is_repartitioned }: PossibleRetry,
     ) {
-        if self.task.replica.next_offset(lane.stream, lane.partition) <= offset {
+        if self.task.replica.next_offset(lane.stream, stored_partition) <= offset {
             return;
         }
         let (task, prefix) = (&self.task, retry_rows_prefix(lane, span_start));

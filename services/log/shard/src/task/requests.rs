@@ -46,6 +46,23 @@ impl ShardTaskState {
                     self.apply_pending_frames();
                 }
             }
+            ShardRequest::AppendCopy(.., reply)
+                if !self.task.placement.accepts_internal_writes(self.task.shard) =>
+            {
+                reply.complete(Err(PublishRejection::RegionLeaving));
+            }
+            ShardRequest::AppendCopy(target, frames, reply) => {
+                let (request_id, mut effects) =
+                    (self.pending_requests.add(ReplyChannel::Publish(reply)), Vec::new());
+                self.task.replica.append_copy(
+                    request_id,
+                    target,
+                    frames,
+                    self.task.clock.now(),
+                    &mut effects,
+                );
+                effects.into_iter().for_each(|effect| self.execute(effect));
+            }
             ShardRequest::FenceEra(stream, era) => self.append_era_fence(stream, era, true),
             ShardRequest::SealLanes(stream, partition_count) => self.append_seal(stream, partition_count),
             ShardRequest::BarrierCollected(stream, barrier) => {
@@ -175,6 +192,14 @@ impl ShardTaskState {
         let origin = self.task.shard.origin;
         let StreamWriteState { home, former_home, revision, is_converting } =
             self.task.placement.write_state(publish.stream);
+        let lane = Lane { stream: publish.stream, partition: publish.partition, origin };
+        // This reads the catalog after `revision` was read, so it knows every fence that the revision passes.
+        let generation = self.task.placement.writable_generation(self.task.shard, lane);
+        let Some(generation) = generation.filter(|_| revision >= self.fenced_copy_revision(lane.stream))
+        else {
+            return reply.complete(Err(PublishRejection::NotLeader));
+        };
+        let stored_partition = generation.stored_lane(lane).partition;
         // A conversion writes order records: the voters' promises, or a home stream's segments as cuts.
         let is_order_record = publish.partition == ORDER_PARTITION && (home.is_none() || is_converting);
         let home_revision =
@@ -215,7 +240,6 @@ impl ShardTaskState {
                 Err(rejection) => return reply.complete(Err(rejection)),
             }
         }
-        let lane = Lane { stream: publish.stream, partition: publish.partition, origin };
         let mut last_applied_hlc = Hlc::ZERO;
         if let Some(position) = publish.position.filter(|position| position.original_hlc.is_some()) {
             match self.task.reader.header_at_offset(lane, Offset(position.previous_end.0.saturating_sub(1))) {
@@ -245,6 +269,7 @@ impl ShardTaskState {
             let load = ProducerLoad {
                 index: &self.task.index,
                 placement: &*self.task.placement,
+                generation: &generation,
                 lane,
                 producer,
                 is_transactional,
@@ -265,7 +290,7 @@ impl ShardTaskState {
                 {
                     return reply.complete(Err(PublishRejection::NotLeader));
                 }
-                possible_retry = self.possible_retry(&publish, home, era);
+                possible_retry = self.possible_retry(&publish, stored_partition, home, era);
             }
         }
         publish.request_id = self.pending_requests.add(ReplyChannel::Publish(reply));
@@ -275,10 +300,11 @@ impl ShardTaskState {
             partitioning.current_partitions =
                 partitioning.current_partitions.max((self.task.partition_count_lookup)(publish.stream));
         }
+        publish.partition = stored_partition;
         let (placement, shard) = (&self.task.placement, self.task.shard);
         let is_internal = || {
             publish.tenant == TenantId::SYSTEM
-                || publish.partition == ORDER_PARTITION
+                || lane.partition == ORDER_PARTITION
                 || is_marker(&publish.batch)
         };
         if placement.accepts_events(shard) || (is_internal() && placement.accepts_internal_writes(shard)) {

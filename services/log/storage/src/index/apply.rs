@@ -127,11 +127,21 @@ impl<'a> FrameApplier<'a> {
         if header.kind == FrameKind::Events {
             let is_readable = self.add_to_lane(frame, is_deleted)?;
             self.update_producer_state(frame)?;
-            self.add_to_usage(header)?;
+            if !header.is_copied() {
+                self.add_to_usage(header)?;
+            }
+            if header.is_gap() {
+                self.transactions.add_gap(
+                    self.kv,
+                    header.stored_lane(),
+                    header.previous_end(),
+                    &mut self.batch,
+                )?;
+            }
             if let Some(step) = frame.transaction
                 && is_readable
             {
-                let batch_position = (header.lane(), header.base_offset, header.hlc);
+                let batch_position = (header.stored_lane(), header.base_offset, header.received_hlc());
                 self.transactions.add(self.kv, batch_position, step, &mut self.batch)?;
             }
         }
@@ -154,7 +164,7 @@ impl<'a> FrameApplier<'a> {
 
     /// Returns whether the frame's events become readable.
     fn add_to_lane(&mut self, frame: &FrameIndexUpdate, is_deleted: bool) -> Result<bool, IndexError> {
-        let (header, lane) = (&frame.header, frame.header.lane());
+        let (header, lane) = (&frame.header, frame.header.stored_lane());
         let (base, event_count, seq) = (header.base_offset, header.event_count, header.seq);
         if !self.lanes.contains_key(&lane) {
             let state = self.cache.lane_state(self.kv, lane)?.unwrap_or(LaneState {
@@ -195,11 +205,15 @@ impl<'a> FrameApplier<'a> {
             _ => return Err(IndexError::InvalidEventCount { lane, seq, event_count }),
         };
         // Only a prefix of a lane can be deleted.
-        let is_readable = !is_deleted || !state.is_empty();
+        let is_readable = !header.is_gap() && (!is_deleted || !state.is_empty());
         let compacted_len = std::mem::take(&mut state.trailing_hole_len);
         let hole_len = hole_len + compacted_len.min(state.end_offset.0 - state.start_offset.0);
         let entry = LaneFrameEntry { event_count, seq, location: frame.location };
         match rows.last_mut() {
+            // The frame of a gap stays live until the events before it are deleted.
+            _ if header.is_gap() && !state.is_empty() => {
+                state.dropped_bytes = state.dropped_bytes.saturating_add(u64::from(header.payload_len));
+            }
             _ if !is_readable => {
                 state.start_offset = end_offset;
                 state.dropped_bytes = state.dropped_bytes.saturating_add(u64::from(header.payload_len));
@@ -221,7 +235,7 @@ impl<'a> FrameApplier<'a> {
             state.max_timestamp = frame.max_timestamp;
         }
         state.end_offset = end_offset;
-        state.last_hlc = header.hlc;
+        state.last_hlc = header.received_hlc();
         state.last_batch_max_timestamp = frame.max_timestamp;
         let original_len = header.original().payload_len;
         state.total_bytes = state.total_bytes.saturating_add(u64::from(original_len));
@@ -232,7 +246,7 @@ impl<'a> FrameApplier<'a> {
 
     fn update_producer_state(&mut self, frame: &FrameIndexUpdate) -> Result<(), IndexError> {
         let Some(batch) = frame.producer.filter(|batch| batch.id.is_some()) else { return Ok(()) };
-        let producer_key = (frame.header.lane(), batch.id);
+        let producer_key = (frame.header.stored_lane(), batch.id);
         let producer_state = match self.producers.remove(&producer_key) {
             Some(producer_state) => Some(producer_state),
             None => self.cache.producer_state(self.kv, producer_key)?,
@@ -243,7 +257,7 @@ impl<'a> FrameApplier<'a> {
             last_sequence: batch.last_sequence,
             base_offset: frame.header.base_offset,
             seq: frame.header.seq,
-            hlc: frame.header.hlc,
+            hlc: frame.header.received_hlc(),
         };
         producer_state.add(batch.epoch, recent_batch);
         self.producers.insert(producer_key, producer_state);

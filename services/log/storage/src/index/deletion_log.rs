@@ -140,7 +140,7 @@ impl DeletionLog {
         }
         self.by_lane
             .read()
-            .get(&header.lane())
+            .get(&header.stored_lane())
             .copied()
             .filter(|deletion| header.base_offset < deletion.before_offset)
     }

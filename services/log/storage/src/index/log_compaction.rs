@@ -45,11 +45,12 @@ impl<'a> LaneEdits<'a> {
         old: FrameLocation,
         new: FrameLocation,
     ) -> Result<(), IndexError> {
-        let Some((first_offset, row)) = self.index.find_lane_frames_row(header.lane(), header.base_offset)?
+        let Some((first_offset, row)) =
+            self.index.find_lane_frames_row(header.stored_lane(), header.base_offset)?
         else {
             return Ok(());
         };
-        let edit = self.lanes.entry(header.lane()).or_default();
+        let edit = self.lanes.entry(header.stored_lane()).or_default();
         let row = edit.rows.entry(first_offset).or_insert(row);
         if let Some(frame) =
             row.frames.iter_mut().find(|frame| (frame.seq, frame.location) == (header.seq, old))

@@ -15,6 +15,7 @@ mod barrier_counts;
 mod changes;
 #[cfg(test)]
 mod conformance;
+mod copied_state;
 mod dead_bytes;
 mod deferred;
 mod deletion_log;

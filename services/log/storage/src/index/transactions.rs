@@ -205,6 +205,20 @@ impl TransactionUpdates {
         Ok(())
     }
 
+    /// Makes the outcomes of a lane's open transactions unknown, because a gap at `offset` may have had their markers.
+    pub fn add_gap(
+        &mut self,
+        kv: &dyn KeyValueStore,
+        lane: Lane,
+        offset: Offset,
+        batch: &mut KvBatch,
+    ) -> Result<(), IndexError> {
+        if self.0.contains_key(&lane) || !read_open_transactions(kv, lane)?.open_transactions.is_empty() {
+            self.add(kv, (lane, offset, Hlc::ZERO), TransactionBatchRole::Loss, batch)?;
+        }
+        Ok(())
+    }
+
     /// Adds the changed rows to `batch`.
     pub fn write(self, batch: &mut KvBatch) {
         for (lane, row) in self.0 {

@@ -182,7 +182,7 @@ impl Index {
         if frames.iter().any(|frame| frame.transaction.is_some()) {
             self.upgrade_format(FORMAT_VERSION_WITH_TRANSACTIONS)?;
         }
-        if frames.iter().any(|frame| frame.header.is_compacted()) {
+        if frames.iter().any(|frame| frame.header.is_compacted() || frame.header.is_copied()) {
             self.upgrade_format(FORMAT_VERSION_WITH_LOG_COMPACTION)?;
         }
         let mut cache = self.row_cache_stripes[lock_stripe_index(shard)].lock();
@@ -195,9 +195,12 @@ impl Index {
             if is_deleted {
                 self.upgrade_format(FORMAT_VERSION_WITH_COMPACTION)?;
             }
+            if frame.header.is_gap() {
+                self.lane_changes.record_loss(frame.header.stream);
+            }
             run.add_frame(frame, is_deleted)?;
             if frame.header.is_compacted() {
-                let (header, lane) = (&frame.header, frame.header.lane());
+                let (header, lane) = (&frame.header, frame.header.stored_lane());
                 let removed_bytes = header.original().payload_len.saturating_sub(header.payload_len);
                 self.lane_changes.record_compacted_bytes(lane, removed_bytes.into(), run.total_bytes(lane));
             }
@@ -205,7 +208,7 @@ impl Index {
         run.state_rows.barrier_keys().for_each(|key| self.barrier_counts.record_key(key));
         let dead_bytes = run.write()?;
         let events = frames.iter().filter(|frame| frame.header.kind == FrameKind::Events);
-        self.lane_changes.record_changed_lanes(shard, events.map(|frame| frame.header.lane()));
+        self.lane_changes.record_changed_lanes(shard, events.map(|frame| frame.header.stored_lane()));
         let Some(last_frame) = frames.last().filter(|_| !dead_bytes.is_empty()) else { return Ok(()) };
         let mut batch = KvBatch::default();
         self.add_dead_bytes(dead_bytes, last_frame.header.hlc.time(), &mut batch);
@@ -241,10 +244,13 @@ impl Index {
                 return not_applied_error;
             };
             *existing = *location;
-            let (lane, base) = (header.lane(), header.base_offset);
+            let (lane, base) = (header.stored_lane(), header.base_offset);
             // A trimmed frame is no longer in the offset index.
             let is_retained = |state: LaneState| header.next_offset() > state.start_offset;
-            if header.kind == FrameKind::Events && self.lane_state(lane)?.is_none_or(is_retained) {
+            if header.kind == FrameKind::Events
+                && !header.is_gap()
+                && self.lane_state(lane)?.is_none_or(is_retained)
+            {
                 let Some((row_start, row)) = self.find_lane_frames_row(lane, base)? else {
                     return not_applied_error;
                 };

@@ -1,0 +1,103 @@
+//! Carries a lane's state to its copy in state rows, because a producer's last batches may have been deleted. All lanes
+//! here are stored lanes. The functions fail if the index cannot be read.
+
+use std::collections::BTreeSet;
+
+use meridian_types::{Lane, ProducerId, Seq};
+
+use super::keys::Family;
+use super::rows::IndexRow;
+use super::{Index, IndexError, MAX_RECENT_BATCHES, ProducerState, UsageRow};
+use crate::StateRow;
+use crate::partition_barrier::BarrierRowKind;
+
+fn totals_key(lane: Lane) -> Vec<u8> {
+    BarrierRowKind::CopiedState.key(lane.stream, lane.partition.0)
+}
+
+fn producer_key(lane: Lane, id: ProducerId) -> Vec<u8> {
+    [&totals_key(lane)[..], &id.0.to_be_bytes()].concat()
+}
+
+impl ProducerState {
+    /// Returns the row that adds this state to the copy `target`. It is harmless if the producer writes again.
+    pub fn into_copied_row(mut self, target: Lane, id: ProducerId) -> StateRow {
+        // A move ends only when its events are durable in every region, so no retry has to wait for a frame.
+        self.batches.iter_mut().for_each(|batch| batch.seq = Seq::ZERO);
+        StateRow { key: producer_key(target, id).into(), value: self.encode().into() }
+    }
+
+    fn merge(mut self, other: Self) -> Self {
+        if self.epoch != other.epoch {
+            return if self.epoch > other.epoch { self } else { other };
+        }
+        self.batches.extend(other.batches);
+        self.batches.sort_by_key(|batch| batch.base_offset);
+        self.batches.dedup_by_key(|batch| batch.base_offset);
+        self.batches.drain(..self.batches.len().saturating_sub(MAX_RECENT_BATCHES));
+        self
+    }
+}
+
+impl Index {
+    /// Like [`Self::producer_state`], but includes the state that was copied from the lane's previous generation.
+    pub fn full_producer_state(
+        &self,
+        lane: Lane,
+        id: ProducerId,
+    ) -> Result<Option<ProducerState>, IndexError> {
+        let own = self.producer_state(lane, id)?;
+        if lane.partition.generation() == 0 {
+            return Ok(own);
+        }
+        let copied = self.copied_row::<ProducerState>(lane, producer_key(lane, id))?;
+        Ok(own.into_iter().chain(copied).reduce(ProducerState::merge))
+    }
+
+    /// Like [`Self::producers_of`], but includes copied state.
+    pub fn full_producers_of(
+        &self,
+        lane: Lane,
+        from: ProducerId,
+        limit: usize,
+    ) -> Result<Vec<(ProducerId, ProducerState)>, IndexError> {
+        let own = self.producers_of(lane, from, limit)?;
+        let Some(state) = self.lane_state(lane)?.filter(|_| lane.partition.generation() > 0) else {
+            return Ok(own);
+        };
+        let after = if from.0 > 0 { producer_key(lane, ProducerId(from.0 - 1)) } else { totals_key(lane) };
+        let rows = self.state_rows(state.shard, &totals_key(lane), Some(&after), limit)?;
+        let copied =
+            rows.iter().filter_map(|row| Some(ProducerId(i64::from_be_bytes(*row.key.last_chunk::<8>()?))));
+        let ids: BTreeSet<ProducerId> = own.iter().map(|(id, _)| *id).chain(copied).collect();
+        let mut producers = Vec::new();
+        for id in ids.into_iter().take(limit) {
+            producers.extend(self.full_producer_state(lane, id)?.map(|state| (id, state)));
+        }
+        Ok(producers)
+    }
+
+    /// Returns the row that records a lane's present totals as copied, or `None` if the lane has no frame.
+    pub fn copied_totals_row(&self, lane: Lane) -> Result<Option<StateRow>, IndexError> {
+        Ok(self.lane_state(lane)?.map(|state| {
+            let totals = UsageRow { event_count: state.total_events, payload_bytes: state.total_bytes };
+            StateRow { key: totals_key(lane).into(), value: totals.encode().into() }
+        }))
+    }
+
+    /// Returns the part of a lane's totals that a move has written.
+    pub fn copied_totals(&self, lane: Lane) -> Result<UsageRow, IndexError> {
+        if lane.partition.generation() == 0 {
+            return Ok(UsageRow::default());
+        }
+        Ok(self.copied_row(lane, totals_key(lane))?.unwrap_or_default())
+    }
+
+    fn copied_row<R: IndexRow>(&self, lane: Lane, key: Vec<u8>) -> Result<Option<R>, IndexError> {
+        let Some(state) = self.lane_state(lane)? else { return Ok(None) };
+        let row = self.state_rows(state.shard, &key, None, 1)?.pop();
+        let decoded =
+            row.filter(|row| row.key == key && !row.value.is_empty()).map(|row| R::decode(&row.value));
+        decoded.transpose().map_err(|error| IndexError::InvalidRow { family: Family::Cursors, key, error })
+    }
+}

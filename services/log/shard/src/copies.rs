@@ -4,7 +4,7 @@
 //! move can end between two calls. The functions that return a `Result` block, and fail if the index or a frame cannot be read.
 
 use bytes::Bytes;
-use meridian_storage::index::UsageRow;
+use meridian_storage::index::LaneState;
 use meridian_storage::{ChainHash, CopySource, Frame, FrameHeader, FrameKind, HeaderExtension, StateRow};
 use meridian_types::generation::Generation;
 use meridian_types::{Hlc, Lane, LogEpoch, Offset, Seq, ShardNo, StreamId, TenantId};
@@ -108,13 +108,17 @@ impl LogReader {
         Ok(frames)
     }
 
-    /// Returns the row that marks the applied totals of a stored lane as copied, and so as not billable.
-    pub fn copied_totals_row(&self, stored: Lane) -> Result<Option<StateRow>, ReadError> {
-        Ok(self.index().copied_totals_row(stored)?)
+    /// Returns the row with which a finished and applied copy continues from its source's [`Self::published_bytes`].
+    pub fn copied_totals_row(
+        &self,
+        stored: Lane,
+        published_bytes: u64,
+    ) -> Result<Option<StateRow>, ReadError> {
+        Ok(self.index().copied_totals_row(stored, published_bytes)?)
     }
 
-    /// Returns the part of a lane's totals that a move has written.
-    pub fn copied_totals(&self, lane: Lane) -> Result<UsageRow, ReadError> {
-        Ok(self.index().copied_totals(self.stored_lane(lane))?)
+    /// Returns the `total_bytes` that a stored lane in `state` would have if it had never moved.
+    pub fn published_bytes(&self, stored: Lane, state: &LaneState) -> Result<u64, ReadError> {
+        Ok(self.index().published_bytes(stored, state)?)
     }
 }

@@ -44,12 +44,6 @@ const VOLUME_FILES_PER_INDEX_FLUSH: usize = 8;
 /// 5 s, but after some errors only a restart helps.
 const MAX_INDEX_FLUSH_RETRIES_WITH_SPACE: u32 = 240;
 
-/// Initial and maximum delay between cleaner passes while files with an erased shard's frames remain.
-const PURGE_POLL_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(4));
-
-/// Interval between warnings that a volume file still holds frames of an erased shard.
-const PURGE_WARNING_INTERVAL: Duration = Duration::from_secs(120);
-
 /// A callback that returns whether shards with the given number are erased, so that this node must never store them
 /// again. Once true, the result stays true.
 pub type ErasedShardLookup = Arc<dyn Fn(ShardNo) -> bool + Send + Sync>;
@@ -107,8 +101,8 @@ pub enum ShardOpenError {
 /// Resources shared by all shard tasks.
 pub(crate) struct SharedShardResources {
     config: ShardHostConfig,
-    index: Arc<Index>,
-    volume: VolumeReader,
+    pub index: Arc<Index>,
+    pub volume: VolumeReader,
     pub writer: WriterHandle,
     pub clock: Arc<dyn Clock>,
     placement: Arc<dyn ShardPlacementView>,

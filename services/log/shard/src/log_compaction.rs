@@ -77,7 +77,7 @@ impl ShardHost {
         let (reader, mut report) = (self.reader().stored(), LogCompactionReport::default());
         let mut lanes_by_shard: BTreeMap<ShardId, Vec<LanePass>> = BTreeMap::new();
         for mut compaction in lanes {
-            compaction.lane = self.shared.reader.stored_lane(compaction.lane);
+            compaction.lane = self.reader().stored_lane(compaction.lane);
             if let Some(state) = reader.lane_state(compaction.lane)? {
                 lanes_by_shard.entry(state.shard).or_default().push(LanePass::new(compaction));
             }

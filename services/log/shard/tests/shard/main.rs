@@ -3,6 +3,7 @@
 mod barriers;
 mod checkpoints;
 mod cleaner;
+mod copies;
 mod digests;
 mod disk_pressure;
 mod eras;

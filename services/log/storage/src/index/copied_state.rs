@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use meridian_types::{Lane, ProducerId, Seq};
 
 use super::keys::Family;
-use super::rows::IndexRow;
-use super::{Index, IndexError, MAX_RECENT_BATCHES, ProducerState, UsageRow};
+use super::rows::{FieldReader, IndexRow};
+use super::{Index, IndexError, LaneState, MAX_RECENT_BATCHES, ProducerState, RowError};
 use crate::StateRow;
 use crate::partition_barrier::BarrierRowKind;
 
@@ -17,6 +17,28 @@ fn totals_key(lane: Lane) -> Vec<u8> {
 
 fn producer_key(lane: Lane, id: ProducerId) -> Vec<u8> {
     [&totals_key(lane)[..], &id.0.to_be_bytes()].concat()
+}
+
+/// A lane's byte counts at the end of its move.
+#[derive(Default)]
+struct CopiedTotals {
+    /// The source's [`Index::published_bytes`].
+    published_bytes: u64,
+    /// The copy's `total_bytes`.
+    copied_bytes: u64,
+}
+
+impl IndexRow for CopiedTotals {
+    const COLUMN_FAMILY: Family = Family::Cursors;
+
+    fn encode_fields(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.published_bytes.to_le_bytes());
+        out.extend_from_slice(&self.copied_bytes.to_le_bytes());
+    }
+
+    fn decode_fields(fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
+        Ok(Self { published_bytes: fields.read_u64()?, copied_bytes: fields.read_u64()? })
+    }
 }
 
 impl ProducerState {
@@ -77,20 +99,26 @@ impl Index {
         Ok(producers)
     }
 
-    /// Returns the row that records a lane's present totals as copied, or `None` if the lane has no frame.
-    pub fn copied_totals_row(&self, lane: Lane) -> Result<Option<StateRow>, IndexError> {
+    /// Returns the row with which a finished copy continues from its source's `published_bytes`, or `None` if the copy has
+    /// no frame.
+    pub fn copied_totals_row(
+        &self,
+        lane: Lane,
+        published_bytes: u64,
+    ) -> Result<Option<StateRow>, IndexError> {
         Ok(self.lane_state(lane)?.map(|state| {
-            let totals = UsageRow { event_count: state.total_events, payload_bytes: state.total_bytes };
+            let totals = CopiedTotals { published_bytes, copied_bytes: state.total_bytes };
             StateRow { key: totals_key(lane).into(), value: totals.encode().into() }
         }))
     }
 
-    /// Returns the part of a lane's totals that a move has written.
-    pub fn copied_totals(&self, lane: Lane) -> Result<UsageRow, IndexError> {
+    /// Returns the `total_bytes` that a lane in `state` would have if it had never moved.
+    pub fn published_bytes(&self, lane: Lane, state: &LaneState) -> Result<u64, IndexError> {
         if lane.partition.generation() == 0 {
-            return Ok(UsageRow::default());
+            return Ok(state.total_bytes);
         }
-        Ok(self.copied_row(lane, totals_key(lane))?.unwrap_or_default())
+        let totals = self.copied_row::<CopiedTotals>(lane, totals_key(lane))?.unwrap_or_default();
+        Ok(totals.published_bytes.saturating_add(state.total_bytes.saturating_sub(totals.copied_bytes)))
     }
 
     fn copied_row<R: IndexRow>(&self, lane: Lane, key: Vec<u8>) -> Result<Option<R>, IndexError> {

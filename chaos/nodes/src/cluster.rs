@@ -48,6 +48,8 @@ pub struct Cluster {
     pub lost_region: SetOnce<String>,
     /// The tenant, name and partition count of each stream that may grow.
     pub growing_streams: RefCell<Vec<(&'static str, String, u32)>>,
+    /// The tenant and name of each workload's streams.
+    pub created_streams: RefCell<Vec<(&'static str, String)>>,
     started_at: Instant,
     command_count: Cell<u32>,
 }
@@ -97,6 +99,7 @@ impl Cluster {
             was_survival_switched_off: Cell::default(),
             lost_region: SetOnce::new(),
             growing_streams: RefCell::default(),
+            created_streams: RefCell::default(),
             started_at: Instant::now(),
             command_count: Cell::default(),
         }

@@ -125,6 +125,7 @@ impl Context {
         );
         self.command(home, &args).await?;
         self.initial_partitions.borrow_mut().insert(name.clone(), partitions);
+        self.cluster.created_streams.borrow_mut().push((self.tenant, name.clone()));
         Ok(name)
     }
 

@@ -38,20 +38,33 @@ async fn run_all(cluster: &Cluster, home: &str, sequence: &[Conversion]) {
             return;
         }
         cluster.add_to_timeline(format_args!("converting to {to:?}"));
-        let finished = SetOnce::<()>::new();
-        let conversion = async {
-            Box::pin(convert(cluster, home, *to)).await;
-            finished.set(()).expect("a conversion finishes once");
-        };
-        let fault = async {
-            let Some(crash) = crash else { return };
-            if let Some(region) = wait_for_step(cluster, &crash.after_step, &finished).await {
-                cluster.count(format!("conversion: to {to:?} crashed once {}", crash.after_step));
-                crash_region(cluster, crash.region.as_deref().unwrap_or(region), crash).await;
-            }
-        };
-        join(fault, conversion).await;
+        let (counter, conversion) = (format!("conversion: to {to:?}"), Box::pin(convert(cluster, home, *to)));
+        with_crash(cluster, STEP_MESSAGE, &counter, crash.as_ref(), conversion).await;
     }
+}
+
+/// Runs `work`, and injects the crash if a node logs `message` with its step meanwhile.
+pub async fn with_crash<T>(
+    cluster: &Cluster,
+    message: &str,
+    counter: &str,
+    crash: Option<&Crash>,
+    work: impl Future<Output = T>,
+) -> T {
+    let finished = SetOnce::<()>::new();
+    let work = async {
+        let output = work.await;
+        finished.set(()).expect("the work finishes once");
+        output
+    };
+    let fault = async {
+        let Some(crash) = crash else { return };
+        if let Some(region) = wait_for_step(cluster, message, &crash.after_step, &finished).await {
+            cluster.count(format!("{counter} crashed once {}", crash.after_step));
+            crash_region(cluster, crash.region.as_deref().unwrap_or(region), crash).await;
+        }
+    };
+    join(fault, work).await.1
 }
 
 async fn convert(cluster: &Cluster, home: &str, to: Target) {
@@ -123,8 +136,13 @@ async fn retry(
     cluster.count(format!("conversion: to {to:?} finished"));
 }
 
-/// Returns the region that next logs `step`, or `None` if the conversion finishes without it.
-async fn wait_for_step(cluster: &Cluster, step: &str, finished: &SetOnce<()>) -> Option<&'static str> {
+/// Returns the region that next logs `step`, or `None` if the work finishes without it.
+async fn wait_for_step(
+    cluster: &Cluster,
+    message: &str,
+    step: &str,
+    finished: &SetOnce<()>,
+) -> Option<&'static str> {
     let mut logs = Vec::new();
     for node in &cluster.nodes {
         let mut log = File::open(node.log_path()).expect("every node has started");
@@ -136,7 +154,7 @@ async fn wait_for_step(cluster: &Cluster, step: &str, finished: &SetOnce<()>) ->
         for (region, log) in &mut logs {
             let mut text = String::new();
             log.read_to_string(&mut text).expect("a log is text");
-            if text.lines().any(|line| line.contains(STEP_MESSAGE) && line.contains(step)) {
+            if text.lines().any(|line| line.contains(message) && line.contains(step)) {
                 return Some(*region);
             }
         }
@@ -146,6 +164,9 @@ async fn wait_for_step(cluster: &Cluster, step: &str, finished: &SetOnce<()>) ->
 
 async fn crash_region(cluster: &Cluster, region: &str, crash: &Crash) {
     cluster.add_to_timeline(format_args!("{region} crashes: {crash:?}"));
+    if cluster.plan.regions > 1 {
+        cluster.possible_forced_failovers.update(|count| count + 1);
+    }
     for node in cluster.nodes_in(region) {
         node.holds.update(|holds| holds + 1);
         node.was_told_to_stop.set(true);

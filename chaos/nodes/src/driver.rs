@@ -69,6 +69,7 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
             }
         };
         let steps = crate::conversions::run_with(cluster, Box::pin(steps));
+        let steps = join(steps, Box::pin(crate::moves::run(cluster)));
         let steps = Box::pin(join(steps, bucket_server::run_faults(cluster)));
         tokio::join!(steps, sleep(Duration::from_millis(FAULT_PERIOD_MS)));
         cluster.add_to_timeline("all faults have ended");
@@ -77,6 +78,7 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
     };
     let workloads = try_join_all((0..cluster.plan.workloads.len()).map(|index| run_workload(cluster, index)));
     tokio::try_join!(steps, workloads)?;
+    Box::pin(crate::moves::check(cluster)).await?;
     if cluster.plan.balancing {
         Box::pin(balancing::check(cluster)).await?;
     }

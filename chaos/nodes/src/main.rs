@@ -9,6 +9,7 @@ mod conversions;
 mod driver;
 mod kafka;
 mod known_failures;
+mod moves;
 mod mutants;
 mod node;
 mod plan;

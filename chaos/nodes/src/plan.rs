@@ -1,6 +1,7 @@
 //! The plan of one run. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
 
 pub mod conversions;
+pub mod moves;
 pub mod storage;
 mod survival;
 pub mod tiering;
@@ -65,6 +66,8 @@ pub struct Plan {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conversions: Option<conversions::Conversions>,
     /// A plan without workloads measures the idle cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub moves: Vec<moves::StreamMove>,
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -84,6 +87,7 @@ pub enum Workload {
     ErrorTexts,
     Compaction,
     Conversion,
+    Restriction,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -248,6 +252,7 @@ impl Plan {
             tiering: None,
             zones: None,
             conversions: None,
+            moves: Vec::new(),
             mutant: None,
         };
         if let Some(zoned) = ZoneOptions::pick_plan(&plan) {
@@ -297,6 +302,7 @@ impl Plan {
                 [Workload::DryRuns, Workload::ErrorTexts].map(|workload| (workload, StreamKind::Regional)),
             );
         }
+        plan.add_moves();
         plan
     }
 
@@ -467,6 +473,7 @@ impl Plan {
             return Err("the Compaction workload runs at most once".into());
         }
         self.validate_conversions()?;
+        self.validate_moves()?;
         self.validate_survival()?;
         self.storage.validate(self)?;
         self.zones.iter().try_for_each(|options| options.validate(self))?;
@@ -541,6 +548,7 @@ impl fmt::Display for Plan {
         self.tiering.iter().try_for_each(|options| write!(f, ", {options}"))?;
         self.zones.iter().try_for_each(|options| write!(f, ", {options}"))?;
         self.conversions.iter().try_for_each(|conversions| write!(f, ", {conversions}"))?;
+        self.moves.iter().try_for_each(|planned| write!(f, ", {planned}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }

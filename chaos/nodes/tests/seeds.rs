@@ -195,6 +195,24 @@ fn conversions_let_a_busy_tenant_survive_a_region() {
     );
 }
 
+/// The tests whose names start with `moves_` run in the rotation.
+#[test]
+fn moves_survive_a_crash_after_each_step() {
+    let features = ["3 x 1", "Events", "once copying", "once begun", "once prepared"];
+    let counters = ["copying", "copied", "begun", "fenced", "prepared", "ended"]
+        .map(|step| format!("move: crashed once {step}"));
+    next_seed_reaches("800000", &features, &counters.each_ref().map(String::as_str));
+}
+
+#[test]
+fn moves_erase_an_excluded_region_which_can_return() {
+    for change in ["RestrictStream", "RestrictTenant"] {
+        let counters =
+            ["restriction: absent from the excluded region", "restriction: the region publishes again"];
+        next_seed_reaches("800000", &["3 x 1", change], &counters);
+    }
+}
+
 #[test]
 fn a_mutant_is_caught() {
     assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));

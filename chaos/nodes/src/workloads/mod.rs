@@ -15,6 +15,7 @@ mod queue;
 mod regions;
 pub mod resources;
 mod restore;
+mod restriction;
 mod retention;
 pub mod tiering;
 mod writer;
@@ -35,6 +36,7 @@ pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>
         Workload::Regions => Box::pin(regions::run(context)).await,
         Workload::Compaction => Box::pin(compaction::run(context)).await,
         Workload::Conversion => Box::pin(conversion::run(context)).await,
+        Workload::Restriction => Box::pin(restriction::run(context)).await,
         Workload::DryRuns => Box::pin(dry_runs::run(context)).await,
         Workload::ErrorTexts => {
             Box::pin(at_risk::with_sole_copy_check(context, Box::pin(error_texts::run(context)))).await

@@ -82,7 +82,7 @@ pub struct Writer<'a> {
     workload: &'static str,
     publishers: BTreeMap<&'static str, Publisher>,
     /// Has a random part, which exposes events of another tenant's stream with the same name.
-    value_prefix: String,
+    pub value_prefix: String,
     sent: RefCell<Vec<SentEvent>>,
     violations: RefCell<BTreeMap<Invariant, Violation>>,
 }

@@ -4,6 +4,7 @@ mod compaction_row;
 mod convert;
 mod fill;
 mod row;
+pub mod shard_move;
 mod tiering_row;
 
 use std::time::Duration;
@@ -24,7 +25,7 @@ use meridian_types::settings::TieringPolicy;
 use self::row::{StreamRow, print_stream};
 use crate::deletions;
 use crate::retention::{self, RetentionArgs};
-use crate::stream_home::{self, MoveHomeArgs, StreamHomeArgs, StreamHomeRow};
+use crate::stream_home::{StreamHomeArgs, StreamHomeRow};
 use crate::stream_regions::{
     RegionAndPriorityArgs, dead_letter_stream_names, describe_remaining_dead_letter_streams,
 };
@@ -46,9 +47,9 @@ pub enum Command {
     List(ListStreamsArgs),
     /// Change a stream's settings. Settings that you omit are unchanged. The partition count can only increase.
     Update(UpdateStreamArgs),
-    /// Move the home of a home stream or an ordered stream to another region. A home stream's publishers pause until
-    /// that region has all events; an ordered stream's readers pause briefly. A planned move loses nothing. Safe to repeat.
-    Move(MoveHomeArgs),
+    /// Move a stream to other shards, or move its home to another region. Clients pause briefly, and keep their offsets.
+    /// Only a forced move can lose anything. Safe to repeat.
+    Move(shard_move::MoveStreamArgs),
     /// Convert a live stream to a home stream or an ordered stream. Publishers pause briefly, and cursors and groups stay
     /// valid. `--dry-run` shows which Kafka offsets change. A stream cannot become ordinary again. Safe to repeat.
     Convert(convert::ConvertStreamArgs),
@@ -163,7 +164,7 @@ pub struct UpdateStreamArgs {
     /// Lift the restriction of `--regions`: store the stream in all regions that its tenant may use.
     #[arg(long, conflicts_with = "regions")]
     all_regions: bool,
-    /// Wait until the regions that were removed from the stream have erased their copies.
+    /// Wait until the new regions or priority are in force, and the removed regions have erased their copies.
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
@@ -229,14 +230,16 @@ pub async fn run(command: Command) -> CommandOutcome {
             if let Some(message) = regions::blocked_erasure_message(&stream.regions) {
                 eprintln!("meridian: warning: {message}");
             }
-            print_stream(&StreamRow::from(stream), args.json)
+            let mut shard_move = None;
+            if let Some(current) = &stream.shard_move {
+                let progress = Box::pin(admin.get_stream_move(&args.stream)).await.unwrap_or_default();
+                shard_move = Some(shard_move::MoveRow::new(current, &progress.regions));
+            }
+            print_stream(&StreamRow { shard_move, ..StreamRow::from(stream) }, args.json)
         }
         Command::List(args) => list_streams(args).await,
         Command::Update(args) => Box::pin(update_stream(args)).await,
-        Command::Move(args) => {
-            let stream = Box::pin(stream_home::move_home(&args)).await?;
-            print_stream(&StreamRow::from(stream), args.change.json)
-        }
+        Command::Move(args) => Box::pin(shard_move::move_stream(args)).await,
         Command::Convert(args) => Box::pin(convert::convert_stream(args)).await,
         Command::Trim(args) => retention::trim_stream(args).await,
         Command::Explain(args) => retention::explain_retention(args).await,
@@ -453,6 +456,7 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
     });
     let mut stream = update.await?;
     if args.wait {
+        Box::pin(shard_move::wait_until_moved(&admin, &args.stream, stream)).await?;
         let current_regions = || admin.get_stream(&args.stream).map_ok(|stream| stream.regions);
         regions::wait_until_copies_erased(current_regions).await?;
         stream = admin.get_stream(&args.stream).await?;

@@ -1,17 +1,16 @@
-//! Command-line support for home streams and ordered streams. Implements `meridian stream move`, and the home options
+//! Command-line support for home streams and ordered streams. Implements `stream move --to`, and the home options
 //! and output of the other `stream` commands.
 
-use std::time::Duration;
-
 use clap::{ArgGroup, Args, ValueEnum};
-use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::v1::home_segment::Kind;
 use meridian_sdk::v1::{HomeSegment, HomeSettings, Stream};
-use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
+use meridian_terminal::change::Confirm;
 use meridian_terminal::exit::CommandFailure;
 use meridian_terminal::{human, suggest, timestamp};
 use meridian_types::RegionName;
 use serde::Serialize;
+
+use crate::stream::shard_move::MoveStreamArgs;
 
 /// The values of `--order`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -49,31 +48,9 @@ impl StreamHomeArgs {
     }
 }
 
-/// Arguments for `stream move`.
-#[derive(Debug, Args)]
-pub struct MoveHomeArgs {
-    /// Name of the home stream or ordered stream.
-    stream: String,
-    /// The new home region.
-    #[arg(long, value_name = "REGION")]
-    to: RegionName,
-    /// Do not wait for the current home, for example because it is down. Events that the new home does not have are
-    /// appended when they arrive, with the header `meridian-late`. Committed Kafka transactions can be lost.
-    /// An ordered stream never needs this option.
-    #[arg(long)]
-    force: bool,
-    /// Fail if no node responds within this time. The move itself may take longer.
-    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
-    timeout: Duration,
-    #[command(flatten)]
-    connection: ConnectionFlags,
-    #[command(flatten)]
-    pub change: ChangeArgsWithJson,
-}
-
 /// Moves a stream's home, and returns the stream.
-pub async fn move_home(args: &MoveHomeArgs) -> Result<Stream, CommandFailure> {
-    let (name, to) = (&args.stream, args.to.as_str());
+pub async fn move_home(args: &MoveStreamArgs, to: &str) -> Result<Stream, CommandFailure> {
+    let name = &args.stream;
     let admin = args.connection.preferred_region_client(to, args.timeout)?.admin();
     let question =
         format!("force the home of stream {name} to region {to}, which may lack its latest events?");

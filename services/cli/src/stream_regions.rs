@@ -15,8 +15,8 @@ const DEAD_LETTER_STREAM_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct RegionAndPriorityArgs {
-    /// Store the stream only in these regions, such as `eu,uk`. Default: all regions that the tenant may use. This can
-    /// be changed later only if the stream is created with `--regions`, or with a low or high priority.
+    /// Store the stream only in these regions, such as `eu,uk`. Default: all regions that the tenant may use. A later
+    /// change of this or of the priority can copy the stream to other shards, in the background.
     #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
     regions: Vec<RegionName>,
     /// The stream's share of a saturated link between regions: low, normal or high. Default: normal.

@@ -11,6 +11,7 @@ use meridian_types::settings::CleanupPolicy;
 use serde::Serialize;
 
 use super::compaction_row::CompactionRow;
+use super::shard_move::MoveRow;
 use super::tiering_row::TieringRow;
 use crate::retention;
 use crate::stream_home::StreamHomeRow;
@@ -37,6 +38,8 @@ pub struct StreamRow {
     pub priority: Option<&'static str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub home: Option<StreamHomeRow>,
+    #[serde(rename = "move", skip_serializing_if = "Option::is_none")]
+    pub shard_move: Option<MoveRow>,
     #[serde(rename = "restoring", skip_serializing_if = "std::ops::Not::not")]
     pub is_restoring: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,6 +88,7 @@ impl From<Stream> for StreamRow {
             region_states: regions::region_states(&stream.regions),
             priority: priority_name(&settings),
             home,
+            shard_move: stream.shard_move.map(|current| MoveRow::new(&current, &[])),
             is_restoring: stream.restoring,
             restored_from: stream
                 .restored_from
@@ -166,6 +170,9 @@ pub fn print_stream(row: &StreamRow, as_json: bool) -> CommandOutcome {
             "regions:     {}",
             regions::describe_region_states(&row.region_states)
         ))?;
+    }
+    if let Some(current) = &row.shard_move {
+        output::print_line(format_args!("move:        {}", current.to_text()))?;
     }
     if let Some(priority) = row.priority {
         output::print_line(format_args!("priority:    {priority}"))?;

@@ -1,0 +1,200 @@
+//! Implements `meridian stream move`, and shows the progress of a move to other shards.
+
+use std::time::{Duration, Instant};
+
+use clap::{ArgGroup, Args};
+use meridian_connect::target::ConnectionFlags;
+use meridian_sdk::Admin;
+use meridian_sdk::v1::stream_move::State;
+use meridian_sdk::v1::{RegionMoveProgress, Stream, StreamMove};
+use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
+use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
+use meridian_terminal::{human, regions, suggest};
+use meridian_types::{RegionName, listed};
+use serde::Serialize;
+
+use super::row::{StreamRow, print_stream};
+use crate::stream_home::move_home;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Arguments for `stream move`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("destination").required(true))]
+pub struct MoveStreamArgs {
+    /// Name of the stream.
+    pub stream: String,
+    /// Move the home of a home stream or an ordered stream to this region.
+    #[arg(long, value_name = "REGION", group = "destination")]
+    to: Option<RegionName>,
+    /// Do not wait for the current home, for example because it is down. Events that the new home does not have are
+    /// appended when they arrive, with the header `meridian-late`. Committed Kafka transactions can be lost.
+    /// An ordered stream never needs this option.
+    #[arg(long, conflicts_with_all = ["shards", "cancel"])]
+    pub force: bool,
+    /// Copy the stream to N other shards in the background, and then switch to them. `auto` selects the shards that a new
+    /// stream would get, such as those added by `shard grow`.
+    #[arg(long, value_name = "N", group = "destination", value_parser = parse_shard_count)]
+    shards: Option<u32>,
+    /// Cancel the move to other shards, and any change of regions or priority that started it.
+    #[arg(long, group = "destination")]
+    cancel: bool,
+    /// Wait until the move to other shards has finished, and the unused copy is deleted.
+    #[arg(long, conflicts_with = "to")]
+    wait: bool,
+    /// Fail if no node responds within this time. The move itself may take longer.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
+    pub timeout: Duration,
+    #[command(flatten)]
+    pub connection: ConnectionFlags,
+    #[command(flatten)]
+    pub change: ChangeArgsWithJson,
+}
+
+/// Returns 0 for `auto`, as the API expects.
+fn parse_shard_count(text: &str) -> Result<u32, &'static str> {
+    match text {
+        "auto" => Ok(0),
+        _ => text.parse().ok().filter(|count| *count > 0).ok_or("expected a positive number, or `auto`"),
+    }
+}
+
+pub async fn move_stream(args: MoveStreamArgs) -> CommandOutcome {
+    let stream = match &args.to {
+        Some(region) => Box::pin(move_home(&args, region.as_str())).await?,
+        None => Box::pin(move_to_shards(&args)).await?,
+    };
+    print_stream(&StreamRow::from(stream), args.change.json)
+}
+
+async fn move_to_shards(args: &MoveStreamArgs) -> Result<Stream, CommandFailure> {
+    let (name, admin) = (&args.stream, args.connection.any_region_client(args.timeout)?.admin());
+    let request = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        let result = match args.shards {
+            Some(shards) => Box::pin(admin.move_stream(name, shards)).await,
+            None => Box::pin(admin.cancel_stream_move(name)).await,
+        };
+        suggest::with_stream_suggestions(admin, name, result).await
+    });
+    let response = request.await?;
+    let stream = response.stream.unwrap_or_default();
+    match (args.change.json, args.cancel) {
+        (true, _) => {}
+        (_, true) if response.changed => eprintln!("cancelled the move of stream {name}"),
+        (_, true) => eprintln!("stream {name} has no move to cancel"),
+        _ if stream.shard_move.is_some() => eprintln!("stream {name} is moving to other shards"),
+        _ => eprintln!("stream {name} already has these shards"),
+    }
+    if args.wait { wait_until_moved(&admin, name, stream).await } else { Ok(stream) }
+}
+
+/// Waits for the move that `requested` shows, if any. Fails if it is cancelled, or needs an operator.
+pub async fn wait_until_moved(
+    admin: &Admin,
+    name: &str,
+    requested: Stream,
+) -> Result<Stream, CommandFailure> {
+    let Some(awaited) = &requested.shard_move else { return Ok(requested) };
+    let failure = |message| CommandFailure { exit_code: CommandExitCode::CheckFailed, message };
+    let mut next_report = Instant::now();
+    loop {
+        let stream = Box::pin(admin.get_stream(name)).await?;
+        if let Some(message) = regions::blocked_erasure_message(&stream.regions) {
+            return Err(failure(message));
+        }
+        match stream.shard_move.as_ref().filter(|current| current.generation == awaited.generation) {
+            // The node has not applied the request yet.
+            None if stream.id == requested.id && stream.version < requested.version => {}
+            None if awaited.state() == State::CleaningUp || stream.shards == awaited.target => {
+                return Ok(stream);
+            }
+            None => {
+                return Err(failure(format!(
+                    "the move of stream {name} was cancelled; see `meridian stream show`"
+                )));
+            }
+            Some(current) if Instant::now() >= next_report => {
+                let progress = Box::pin(admin.get_stream_move(name)).await?.regions;
+                eprintln!("waiting for the move: {}", MoveRow::new(current, &progress).to_text());
+                next_report = Instant::now() + PROGRESS_REPORT_INTERVAL;
+            }
+            Some(_) => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// A move to other shards, as shown in text and JSON output.
+#[derive(Debug, Serialize)]
+pub struct MoveRow {
+    state: &'static str,
+    requested_at_ms: u64,
+    /// By region. Null for a region that did not respond.
+    remaining_offsets: std::collections::BTreeMap<String, Option<u64>>,
+    pending_nodes: Vec<u32>,
+    error: Option<String>,
+}
+
+impl MoveRow {
+    pub fn new(current: &StreamMove, progress: &[RegionMoveProgress]) -> Self {
+        Self {
+            state: match current.state() {
+                State::Queued => "queued",
+                State::Copying => "copying",
+                State::Switching => "switching",
+                State::CleaningUp => "cleaning-up",
+                State::Unspecified => "unknown",
+            },
+            requested_at_ms: current.requested_at_ms,
+            remaining_offsets: progress
+                .iter()
+                .map(|row| (row.region.clone(), row.remaining_offsets))
+                .collect(),
+            pending_nodes: current.pending_nodes.clone(),
+            error: Some(current.error.clone()).filter(|error| !error.is_empty()),
+        }
+    }
+
+    pub fn to_text(&self) -> String {
+        let mut parts = vec![self.state.to_owned()];
+        parts.extend(self.remaining_offsets.iter().map(|(region, remaining)| match remaining {
+            Some(count) => format!("{region} lacks {}", human::format_event_count(*count)),
+            None => format!("{region} is unreachable"),
+        }));
+        if !self.pending_nodes.is_empty() {
+            parts.push(format!("unconfirmed nodes: {}", listed(&self.pending_nodes)));
+        }
+        parts.extend(self.error.iter().map(|error| format!("last attempt: {error}")));
+        parts.join("; ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_names_what_the_move_waits_for() {
+        let current = StreamMove {
+            state: State::Copying.into(),
+            error: "a transaction is open".into(),
+            ..Default::default()
+        };
+        let progress = [("eu", Some(1200)), ("us", None)].map(|(region, remaining_offsets)| {
+            RegionMoveProgress { region: region.into(), remaining_offsets }
+        });
+        assert_eq!(
+            MoveRow::new(&current, &progress).to_text(),
+            "copying; eu lacks 1,200 events; us is unreachable; last attempt: a transaction is open"
+        );
+    }
+
+    #[test]
+    fn shard_count_is_positive_or_auto() {
+        assert_eq!(
+            ["auto", "8", "0", "x"].map(|text| parse_shard_count(text).ok()),
+            [Some(0), Some(8), None, None]
+        );
+    }
+}

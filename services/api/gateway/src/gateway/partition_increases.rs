@@ -107,6 +107,7 @@ mod tests {
             version: 1 + grown_from.len() as u64,
             past_partition_counts: grown_from.to_vec(),
             shard_set_shards: None,
+            placement: None,
         }
     }
 

@@ -25,6 +25,8 @@ use super::failover_changes::{change_domain_and_path, change_failovers};
 use super::fields::{check_labels, invalid_name_error};
 use super::home_changes::{add_stream_home, change_homes};
 use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
+use super::move_changes::{MoveSnapshot, change_move};
+use super::move_plans::forget_stream;
 use super::nodes::check_node;
 use super::quotas::{check_stream_quota, update_tenant_partition_count};
 use super::region_locks::{check_region_lock, set_region_lock};
@@ -55,7 +57,7 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
         CatalogChange::CreateStream(CreateStream { settings, .. })
         | CatalogChange::UpdateStream(UpdateStream { settings, .. }) => settings.required_feature_level(),
         CatalogChange::RestoreStream(_) | CatalogChange::AdvanceHorizons(_) => FeatureLevel::V0_4,
-        CatalogChange::SetNodeZone(_) => FeatureLevel::V0_4,
+        CatalogChange::SetNodeZone(_) | CatalogChange::MoveStream(_) => FeatureLevel::V0_4,
         CatalogChange::TrimStream(_) => FeatureLevel::Retention,
         CatalogChange::RecordTrimTimes(times) if !times.anchors.is_empty() => FeatureLevel::V0_4,
         CatalogChange::RecordTrimTimes(_) => FeatureLevel::V0_3,
@@ -121,6 +123,7 @@ impl Catalog {
         }
         let Command { request_id, proposed_at, change } = command;
         let metered_topology = TopologySnapshot::take(self);
+        let moves = MoveSnapshot::take(self, &change);
         let (regions, shard_sets) = (self.regions.clone(), self.shard_sets.rows.clone());
         let outcome = match change {
             CatalogChange::BootstrapCluster(genesis) => self.bootstrap(genesis, proposed_at)?,
@@ -134,6 +137,7 @@ impl Catalog {
         if !regions.ptr_eq(&self.regions) || !shard_sets.ptr_eq(&self.shard_sets.rows) {
             erase_departed_tiers(self, proposed_at);
         }
+        moves.advance_moves(self);
         advance_shard_set_retirement(self);
         if let Some(topology) = metered_topology {
             topology.record_facts_for_changes(self, proposed_at);
@@ -196,6 +200,9 @@ impl Catalog {
                 super::eras::raise_shard_era(self, shard).map(|()| CommandOutcome::ShardSetsChanged(true))
             }
             CatalogChange::SetNodeZone(zone) => self.set_node_zone(zone),
+            CatalogChange::MoveStream(command) => {
+                change_move(self, *command, at).map(CommandOutcome::ShardSetsChanged)
+            }
             CatalogChange::RemoveNode(id) => self.remove_node(id),
             CatalogChange::BeginRegionRestore(pending) => self.begin_region_restore(pending),
             CatalogChange::RestoreRegion(restore) => self.restore_region(restore),
@@ -356,6 +363,7 @@ impl Catalog {
             version,
             past_partition_counts,
             shard_set_shards: None,
+            placement: None,
         };
         let stream = Arc::new(StreamRow {
             shard_set_shards: assign_shards_to_stream(self, &stream, source)?,
@@ -440,6 +448,7 @@ impl Catalog {
                 ),
             ));
         }
+        forget_stream(self, &stream);
         self.streams.remove_mut(&id);
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);

@@ -10,6 +10,7 @@ pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
 pub use meridian_wire::v1::catalog_domain_change::Change as DomainChange;
 pub use meridian_wire::v1::catalog_failover_change::Change as FailoverChange;
 pub use meridian_wire::v1::catalog_home_change::Change as HomeChange;
+pub use meridian_wire::v1::catalog_move_change::Change as MoveChange;
 pub use meridian_wire::v1::catalog_tier_change::Change as TierChange;
 use uuid::Uuid;
 
@@ -107,6 +108,8 @@ pub enum CatalogChange {
     Homes(Box<v1::CatalogHomeChange>),
     /// Changes a failover operation, or the record of what failovers have moved.
     Failovers(Box<v1::CatalogFailoverChange>),
+    /// Takes one step in the move of a stream to other shards. The outcome is `ShardSetsChanged`.
+    MoveStream(Box<v1::CatalogMoveChange>),
     /// Enables the commands of the next feature level.
     RaiseFeatureLevel(u32),
 }
@@ -138,6 +141,10 @@ impl CatalogChange {
             revision,
             change: Some(change),
         }))
+    }
+
+    pub fn from_move_change(stream: StreamId, change: MoveChange) -> Self {
+        Self::MoveStream(Box::new(v1::CatalogMoveChange { stream_id: stream.0, change: Some(change) }))
     }
 
     /// A command for home streams.

@@ -19,6 +19,7 @@ pub fn horizon_precondition(catalog: &Catalog, stream: StreamId) -> Option<v1::C
     if home.is_some_and(|home| home.pending_move.is_some())
         || catalog.domain_of(stream).is_some_and(|domain| domain.pending_move.is_some())
         || catalog.is_restoring(stream)
+        || catalog.moves.is_copying(stream)
         || catalog.restores.order_resets(stream).iter().any(|reset| reset.is_pending)
     {
         return None;

@@ -39,6 +39,19 @@ impl StreamHomes {
         }
     }
 
+    /// Raises the [write revision](Self::write_revision) of a stream, and returns it. It must not be that of a pending
+    /// conversion or move of the home.
+    pub(super) fn raise_write_revision(&mut self, stream: StreamId) -> u64 {
+        let revision = self.write_revision(stream) + 1;
+        if let Some(home) = self.get(stream).map(|home| StreamHome::clone(home)) {
+            self.insert(stream, StreamHome { revision, ..home });
+        } else {
+            let last = self.last_conversion(stream).cloned().unwrap_or_default();
+            self.store_conversion(v1::CatalogConversion { stream_id: stream.0, revision, ..last });
+        }
+        revision
+    }
+
     pub(super) fn store_conversion(&mut self, row: v1::CatalogConversion) {
         let stream = StreamId(row.stream_id);
         if row.is_pending {

@@ -70,6 +70,9 @@ impl From<&Command> for v1::CatalogCommand {
             }
             CatalogChange::RaiseShardEra(shard) => WireChange::RaiseShardEra((*shard).into()),
             CatalogChange::SetNodeZone(zone) => WireChange::SetNodeZone(zone.into()),
+            CatalogChange::MoveStream(command) => {
+                WireChange::MoveStream(v1::CatalogMoveChange::clone(command))
+            }
             CatalogChange::RemoveNode(id) => WireChange::RemoveNode(v1::CatalogRemoveNode { id: id.0 }),
             CatalogChange::BeginRegionRestore(pending) => WireChange::BeginRegionRestore(pending.into()),
             CatalogChange::RestoreRegion(restore) => WireChange::RestoreRegion(restore.into()),
@@ -152,6 +155,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             WireChange::SetNodeZone(zone) => CatalogChange::SetNodeZone(
                 crate::zones::NodeZone::try_from(zone).map_err(|error| malformed_error(error.to_string()))?,
             ),
+            WireChange::MoveStream(command) => CatalogChange::MoveStream(Box::new(command)),
             WireChange::RemoveNode(remove) => CatalogChange::RemoveNode(NodeId(remove.id)),
             WireChange::BeginRegionRestore(pending) => CatalogChange::BeginRegionRestore(pending.try_into()?),
             WireChange::RestoreRegion(restore) => CatalogChange::RestoreRegion(restore.try_into()?),
@@ -471,6 +475,7 @@ impl From<&StreamRow> for v1::CatalogStream {
             version: stream.version,
             grown_from: stream.past_partition_counts.clone(),
             shards: stream.shard_set_shards.map(shard_range_to_wire),
+            placement: stream.placement.as_deref().map(Into::into),
         }
     }
 }
@@ -487,6 +492,7 @@ impl TryFrom<v1::CatalogStream> for StreamRow {
             created_at: Timestamp(wire.created_at_ms),
             version: wire.version,
             past_partition_counts: wire.grown_from,
+            placement: wire.placement.map(|placement| Arc::new(placement.into())),
             shard_set_shards: wire.shards.map(shard_range_from_wire).transpose()?,
         })
     }

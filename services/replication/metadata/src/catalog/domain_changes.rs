@@ -21,6 +21,7 @@ use super::home_changes::{
     begin_domain_move, check_automatic_failover, end_home_move, regions_of_domain, start_journalled_term,
     store_domain, stream_home_error,
 };
+use super::move_plans::is_placed_as_configured;
 use super::order_resets::{add_hole_after_conversion, record_lost_voters};
 use super::reply::{CommandOutcome, Reply};
 use super::rows::{StreamRow, StreamSettings};
@@ -97,6 +98,17 @@ pub fn check_may_survive(
     if regions_of_domain(catalog, tenant).len() < 2 {
         return Err(stream_home_error(format!(
             "tenant {name} cannot survive the loss of a region, because only one region stores it; use a tenant with two or more regions"
+        )));
+    }
+    let is_changing = |row: &&Arc<StreamRow>| {
+        !excluded.contains(&row.id)
+            && catalog.moves.get(row.id).is_some()
+            && !is_placed_as_configured(catalog, row)
+    };
+    if let Some(row) = catalog.streams_of(tenant, None).find(is_changing) {
+        return Err(stream_home_error(format!(
+            "tenant {name} cannot survive the loss of a region yet, because stream {} is moving; wait for that move",
+            row.name
         )));
     }
     let uncovered: Vec<_> = catalog
@@ -397,6 +409,7 @@ pub(super) fn convert_ordered_stream(
     // Even a region without events needs a segment, because it may store a batch past the cut.
     let writers = catalog.origins_of(row).filter(|origin| !catalog.origin_has_ended(*origin)).collect();
     let mut home = ordered.to_home_stream(&writers, &last_cut, &ends, now);
+    home.revision = home.revision.max(catalog.homes.write_revision(row.id) + 1);
     record_lost_voters(catalog, row.id);
     add_hole_after_conversion(catalog, row, &mut home);
     if let Some(term) = former_term {

@@ -11,10 +11,14 @@ use super::restore_rows::ShardEra;
 use super::rows::StreamRow;
 use super::state::Catalog;
 
-/// Returns the stream's lanes in `shard`, without its order lane.
+/// Returns the stream's lanes in `shard`, without its order lane and those that the shard stores as their custodian.
 pub fn lanes_in_shard(catalog: &Catalog, stream: &StreamRow, shard: ShardId) -> Vec<Lane> {
     let range = catalog.shard_range(shard.origin, stream.shard_set_shards);
-    let Some(range) = range.filter(|range| range.contains(shard.no)) else { return Vec::new() };
+    let Some(range) =
+        range.filter(|range| range.contains(shard.no) && stream.custodian(shard.origin) == shard.origin)
+    else {
+        return Vec::new();
+    };
     (0..stream.settings.partitions)
         .map(Partition)
         .filter(|partition| range.shard_of(stream.id, *partition) == shard.no)

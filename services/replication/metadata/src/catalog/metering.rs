@@ -91,6 +91,15 @@ pub(super) fn record_stream_creation(catalog: &mut Catalog, stream: &StreamRow, 
     catalog.billing.record_stream_fact(stream, LifecycleChange::Created, now);
 }
 
+/// Records a stream's regions, if its move has changed them.
+pub(super) fn record_stream_move(catalog: &mut Catalog, old: &StreamRow, new: &StreamRow, now: Timestamp) {
+    let [before, after] = [old, new]
+        .map(|row| catalog.shard_set_of(row).map(|set| regions_storing_shard_set(set)).unwrap_or_default());
+    if before != after {
+        catalog.billing.record_fact(stream_regions_fact(new, after), now);
+    }
+}
+
 /// The regions, nodes and shard sets before a command. Many commands can change where streams are stored, so the
 /// billing facts for these changes are derived by comparison.
 pub(super) struct TopologySnapshot {
@@ -150,12 +159,16 @@ impl TopologySnapshot {
 /// regions.
 fn streams_in_shard_set<'a>(catalog: &'a Catalog, set: &ShardSetRow) -> Vec<&'a Arc<StreamRow>> {
     match &set.owner {
-        ShardSetOwner::Streams(ids) => ids.iter().filter_map(|id| catalog.stream(*id)).collect(),
+        ShardSetOwner::Streams(ids) => ids
+            .iter()
+            .filter_map(|id| catalog.stream(*id))
+            .filter(|stream| stream.shard_set_shards == Some(set.shards))
+            .collect(),
         ShardSetOwner::Tenant(tenant) => catalog
             .streams_of(*tenant, None)
             .filter(|stream| stream.shard_set_shards == Some(set.shards))
             .collect(),
-        ShardSetOwner::Shared { .. } | ShardSetOwner::Retired => Vec::new(),
+        ShardSetOwner::Shared { .. } | ShardSetOwner::Pool | ShardSetOwner::Retired => Vec::new(),
     }
 }
 

@@ -32,6 +32,9 @@ mod homes;
 mod links;
 mod machine;
 mod metering;
+mod move_changes;
+mod move_plans;
+mod move_rows;
 mod naming;
 mod nodes;
 mod order_resets;
@@ -78,7 +81,8 @@ pub use billing::{BillingState, OrganisationRow, RateCardRow};
 pub use billing_changes::{MAX_RATE_CARD_BYTES, format_invoice_number};
 pub use command::{
     AccessChange, AuditChange, BillingChange, BootstrapCluster, CatalogChange, Command, CreateStream,
-    DomainChange, FailoverChange, HomeChange, RecordDeletionProgress, RequestId, TierChange, UpdateStream,
+    DomainChange, FailoverChange, HomeChange, MoveChange, RecordDeletionProgress, RequestId, TierChange,
+    UpdateStream,
 };
 pub use compaction::{CompactionHorizon, HorizonPosition};
 pub use compaction_changes::horizon_precondition;
@@ -99,6 +103,9 @@ pub use homes::{StreamHomes, segment_kind_to_wire};
 pub use links::{LinkPause, LinkSettings, UpdateLink};
 pub use meridian_types::feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use metering::HOUR_MS;
+pub use move_changes::check_may_switch;
+pub use move_plans::{is_placed_as_configured, may_move_to};
+pub use move_rows::{MovePhase, StreamMove, StreamMoves, StreamPlacement};
 pub use ordered_conversion::{check_history, check_may_order};
 pub use organisations::check_organisation;
 pub use past_incarnation::PastIncarnation;

@@ -270,6 +270,16 @@ pub fn check_region_removable(
             ));
         }
     }
+    for pending in catalog.moves.iter().filter(|pending| stores(pending.target_set())) {
+        if let Some(stream) = catalog.stream(pending.stream)
+            && remaining_for(pending.target_set()).len() < stream.settings.min_regions.max(1) as usize
+        {
+            return reject(format!(
+                "stream {} is moving there, and needs it; change the stream's regions first",
+                stream.name
+            ));
+        }
+    }
     for stream in catalog.streams().filter(|stream| stream.tenant != TenantId::SYSTEM) {
         let no = ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first));
         if !stores(no) {

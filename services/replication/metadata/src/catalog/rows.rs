@@ -9,6 +9,7 @@ use meridian_types::{
     ShardId, ShardNo, ShardRange, StreamId, StreamName, TenantId, TenantName, Timestamp, listed,
 };
 
+use super::move_rows::StreamPlacement;
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
 use super::removal_step::RegionRemoval;
@@ -302,12 +303,24 @@ pub struct StreamRow {
     /// The stream's last few partition counts before the current one, ascending. Used to find the partition to which a
     /// retried event was first published.
     pub past_partition_counts: Vec<u32>,
-    /// The stream's shard set, which never changes. `None` if the stream uses each region's own shards, which are in no
+    /// The stream's shard set, which a move changes. `None` if the stream uses each region's own shards, which are in no
     /// set.
     pub shard_set_shards: Option<ShardRange>,
+    /// `None` until the stream first moves.
+    pub placement: Option<Arc<StreamPlacement>>,
 }
 
 impl StreamRow {
+    /// Identifies the stream's current copy in storage.
+    pub fn generation(&self) -> u32 {
+        self.placement.as_ref().map_or(0, |placement| placement.generation)
+    }
+
+    /// Returns the origin whose shards store the lanes of `origin`. Another origin's shards never append to them.
+    pub fn custodian(&self, origin: Origin) -> Origin {
+        self.placement.as_ref().map_or(origin, |placement| placement.custodian(origin))
+    }
+
     /// The number that identifies the stream's shard set, or 0 if it has none.
     pub fn first_shard(&self) -> ShardNo {
         ShardNo(self.shard_set_shards.map_or(0, |shards| shards.first))

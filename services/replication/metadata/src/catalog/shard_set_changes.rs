@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::limits::{SET_SHARDS, SHARDS};
 use meridian_types::{
     NodeId, Priority, RegionId, RegionName, ShardNo, ShardRange, StreamId, TenantId, Timestamp, counted,
@@ -11,6 +12,10 @@ use meridian_types::{
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::home_changes::check_regions_include_home;
+use super::move_plans::{
+    can_change_in_place, configured_regions, find_or_create_pool, may_create_own_set, plan_required_move,
+    update_by_moving,
+};
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
 use super::removal::retains_all_events_of_region;
@@ -19,12 +24,15 @@ use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 use super::state::Catalog;
 
 /// Number of shards in a tenant's shard set, and the maximum in a stream's shard set.
-const SHARDS_PER_SET: u16 = 4;
+pub(super) const SHARDS_PER_SET: u16 = 4;
+
+/// Empty pools are kept, so that creating and deleting streams uses up no shard numbers.
+const MAX_EMPTY_POOLS: usize = 16;
 
 /// The regions that should store a shard set. `None` means all.
-type RegionRestriction = Option<BTreeSet<RegionId>>;
+pub(super) type RegionRestriction = Option<BTreeSet<RegionId>>;
 
-fn shard_set_error(message: String) -> CatalogError {
+pub(super) fn shard_set_error(message: String) -> CatalogError {
     catalog_error(Code::ShardSet, message)
 }
 
@@ -32,7 +40,7 @@ fn format_region_names(catalog: &Catalog, regions: &BTreeSet<RegionId>) -> Strin
     listed(regions.iter().filter_map(|id| catalog.region(*id)).map(|row| &row.name))
 }
 
-fn resolve_regions(
+pub(super) fn resolve_regions(
     catalog: &Catalog,
     names: &BTreeSet<RegionName>,
 ) -> Result<RegionRestriction, CatalogError> {
@@ -58,7 +66,7 @@ fn resolve_regions(
     }
 }
 
-fn active_regions_of_shard_set(catalog: &Catalog, set: &ShardSetRow) -> RegionRestriction {
+pub(super) fn active_regions_of_shard_set(catalog: &Catalog, set: &ShardSetRow) -> RegionRestriction {
     let is_active = |id: &RegionId| set.membership(*id) == Some(ShardSetMembership::Active);
     set.regions
         .as_ref()
@@ -66,16 +74,16 @@ fn active_regions_of_shard_set(catalog: &Catalog, set: &ShardSetRow) -> RegionRe
 }
 
 /// Whether every region that stored the set was removed from the cluster.
-fn is_stored_nowhere(catalog: &Catalog, set: &ShardSetRow) -> bool {
+pub(super) fn is_stored_nowhere(catalog: &Catalog, set: &ShardSetRow) -> bool {
     !catalog.event_storing_regions().any(|row| catalog.may_store_shard(row.id, set.id()))
 }
 
-fn tenant_shard_set(catalog: &Catalog, tenant: TenantId) -> Option<&Arc<ShardSetRow>> {
+pub(super) fn tenant_shard_set(catalog: &Catalog, tenant: TenantId) -> Option<&Arc<ShardSetRow>> {
     catalog.shard_set(ShardNo(catalog.tenant(tenant)?.shard_set_shards?.first))
 }
 
 /// Returns the regions of a stream that asks for `requested` in a tenant that is restricted to `allowed`.
-fn resolve_stream_regions(
+pub(super) fn resolve_stream_regions(
     catalog: &Catalog,
     stream: &str,
     requested: RegionRestriction,
@@ -98,7 +106,7 @@ fn regions_not_being_removed(catalog: &Catalog, regions: &BTreeSet<RegionId>) ->
     regions.iter().copied().filter(is_lasting).collect()
 }
 
-fn check_min_regions(
+pub(super) fn check_min_regions(
     catalog: &Catalog,
     stream: &str,
     settings: &StreamSettings,
@@ -116,20 +124,21 @@ fn check_min_regions(
 
 /// Checks that a stream can be restricted to `regions`. They must include its home. For each region that leaves, one of
 /// them must retain at least as much of the stream's history.
-fn check_stream_keeps_home_and_history(
+pub(super) fn check_stream_keeps_home_and_history(
     catalog: &Catalog,
     stream: &StreamRow,
     regions: &RegionRestriction,
     now: Timestamp,
 ) -> Result<(), CatalogError> {
-    let (Some(regions), Some(set)) = (regions, catalog.shard_set_of(stream)) else { return Ok(()) };
+    let Some(regions) = regions else { return Ok(()) };
     check_regions_include_home(catalog, stream, regions)?;
     let remaining = regions_not_being_removed(catalog, regions);
     let is_covered = |region: &RegionRow| {
         let mut others = remaining.iter().filter_map(|id| catalog.region(*id));
         others.any(|other| retains_all_events_of_region(other, region, stream, Some(now)))
     };
-    let is_leaving = |id: RegionId| catalog.may_store_shard(id, set.id()) && !regions.contains(&id);
+    let is_leaving =
+        |id: RegionId| catalog.may_store_shard(id, stream.first_shard()) && !regions.contains(&id);
     match catalog.event_storing_regions().find(|row| is_leaving(row.id) && !is_covered(row)) {
         Some(region) => Err(shard_set_error(format!(
             "cannot remove region {} from stream {}: the remaining regions ({}) lack the stream's older events, because \
@@ -162,7 +171,7 @@ fn store_shard_set(catalog: &mut Catalog, set: ShardSetRow) {
     catalog.shard_sets.rows.insert_mut(set.id(), Arc::new(set));
 }
 
-fn create_shard_set(
+pub(super) fn create_shard_set(
     catalog: &mut Catalog,
     count: u16,
     regions: RegionRestriction,
@@ -251,7 +260,9 @@ pub(super) fn assign_shards_to_stream(
     stream: &StreamRow,
     source: Option<&StreamRow>,
 ) -> Result<Option<ShardRange>, CatalogError> {
-    if let Some(set) = source.and_then(|source| catalog.shard_set_of(source))
+    if let Some(set) = source
+        .filter(|source| catalog.moves.get(source.id).is_none())
+        .and_then(|source| catalog.shard_set_of(source))
         && let ShardSetOwner::Streams(streams) = &set.owner
     {
         let owner = ShardSetOwner::Streams([&streams[..], &[stream.id]].concat());
@@ -272,19 +283,22 @@ pub(super) fn assign_shards_to_stream(
     let regions =
         resolve_stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?;
     check_min_regions(catalog, name, settings, &regions)?;
-    if settings.needs_own_shards() {
-        let count = settings.partitions.min(SHARDS_PER_SET.into()) as u16;
-        return create_shard_set(
-            catalog,
-            count,
-            regions,
-            settings.priority,
-            ShardSetOwner::Streams(vec![stream.id]),
-        )
-        .map(Some);
+    let has_pools = catalog.has_feature_level(FeatureLevel::V0_4);
+    let shards = if !settings.needs_own_shards() {
+        let default_shards = catalog.default_shards().filter(|_| stream.tenant != TenantId::SYSTEM);
+        tenant_set.map(|set| set.shards).or(default_shards)
+    } else if !has_pools || (source.is_none() && may_create_own_set(catalog, &regions, settings.priority)) {
+        let (count, owner) =
+            (settings.partitions.min(SHARDS_PER_SET.into()) as u16, ShardSetOwner::Streams(vec![stream.id]));
+        Some(create_shard_set(catalog, count, regions, settings.priority, owner)?)
+    } else {
+        Some(find_or_create_pool(catalog, stream, regions, None)?)
+    };
+    if let Some(source) = source.filter(|_| has_pools) {
+        let root = catalog.dead_letter_source(source).map_or(source.id, |root| root.id);
+        catalog.moves.set_source(stream.id, Some(root));
     }
-    let default_shards = catalog.default_shards().filter(|_| stream.tenant != TenantId::SYSTEM);
-    Ok(tenant_set.map(|set| set.shards).or(default_shards))
+    Ok(shards)
 }
 
 /// Applies a stream's new regions and priority to its shard set and to its dead-letter streams. This changes the
@@ -299,7 +313,17 @@ pub(super) fn update_stream_shard_set(
     let has_same_regions = settings.regions == stream.settings.regions;
     let current_regions = set.as_ref().and_then(|set| active_regions_of_shard_set(catalog, set));
     if has_same_regions && settings.priority == stream.settings.priority {
+        if catalog.moves.get(stream.id).is_some() {
+            check_min_regions(catalog, name, settings, &configured_regions(catalog, stream))?;
+        }
         return check_min_regions(catalog, name, settings, &current_regions);
+    }
+    let updated = StreamRow { settings: settings.clone(), ..stream.clone() };
+    if !can_change_in_place(catalog, &updated, &configured_regions(catalog, &updated)) {
+        let mut next = catalog.clone();
+        update_by_moving(&mut next, stream, updated, now)?;
+        *catalog = next;
+        return Ok(());
     }
     let Some(set @ ShardSetRow { owner: ShardSetOwner::Streams(ids), .. }) = set.as_deref() else {
         let tenant_hint = match tenant_shard_set(catalog, stream.tenant) {
@@ -392,7 +416,10 @@ pub(super) fn restrict_tenant(
         let name = stream.name.as_str();
         let own_set = catalog.shard_set_of(stream).filter(|own_set| own_set.id() != set.id());
         let requested = own_set.filter(|_| !stream.settings.regions.is_empty());
-        let requested = requested.and_then(|own_set| active_regions_of_shard_set(catalog, own_set));
+        let mut requested = requested.and_then(|own_set| active_regions_of_shard_set(catalog, own_set));
+        if catalog.moves.get(stream.id).is_some() && !stream.settings.regions.is_empty() {
+            requested = configured_regions(catalog, stream);
+        }
         if requested.as_ref().is_some_and(BTreeSet::is_empty) {
             // The stream's own regions were removed from the cluster.
             continue;
@@ -400,11 +427,17 @@ pub(super) fn restrict_tenant(
         let regions = resolve_stream_regions(catalog, name, requested, &allowed)?;
         check_min_regions(catalog, name, &stream.settings, &regions)?;
         check_stream_keeps_home_and_history(catalog, stream, &regions, now)?;
-        if let Some(own_set) = own_set {
+        if let Some(own_set) = own_set.filter(|_| can_change_in_place(catalog, stream, &regions)) {
             sets.push(shard_set_with_active_regions(catalog, own_set, &regions, &format!("stream {name}"))?);
         }
     }
     sets.into_iter().for_each(|set| store_shard_set(catalog, set));
+    // The domain guards apply this command to a copy of the catalog, so it can still fail.
+    if catalog.has_feature_level(FeatureLevel::V0_4) {
+        for stream in catalog.clone().streams_of(tenant, None) {
+            plan_required_move(catalog, stream)?;
+        }
+    }
     Ok(true)
 }
 
@@ -480,28 +513,31 @@ pub(super) fn record_shard_set_erasure_result(
 /// deletion and no stray events remain.
 fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
     let shards = Some(set.shards);
-    match &set.owner {
-        ShardSetOwner::Streams(ids) => {
-            ids.iter().any(|id| catalog.stream(*id).is_some() || catalog.stream_deletion(*id).is_some())
+    let has_deleted_stream =
+        || catalog.stream_deletions().any(|deletion| deletion.stream.shard_set_shards == shards);
+    catalog.streams.uses_set(set.id())
+        || catalog.moves.uses_set(set.id())
+        || match &set.owner {
+            ShardSetOwner::Streams(_) | ShardSetOwner::Pool => has_deleted_stream(),
+            ShardSetOwner::Tenant(tenant) => {
+                catalog.tenant(*tenant).is_some_and(|row| row.shard_set_shards == shards)
+            }
+            ShardSetOwner::Shared { .. } => catalog.default_shards() == shards || has_deleted_stream(),
+            ShardSetOwner::Retired => false,
         }
-        ShardSetOwner::Tenant(tenant) => {
-            catalog.tenant(*tenant).is_some_and(|row| row.shard_set_shards == shards)
-        }
-        ShardSetOwner::Shared { min_stream_id } => {
-            catalog.default_shards() == shards
-                || catalog.streams.range(*min_stream_id..).any(|(_, row)| row.shard_set_shards == shards)
-                || catalog.stream_deletions().any(|deletion| deletion.stream.shard_set_shards == shards)
-        }
-        ShardSetOwner::Retired => false,
-    }
 }
 
 /// Retires unused shard sets, marks a region as having erased a set once its nodes and bucket have, and deletes retired
 /// sets that no region stores. Runs after every command, because removing a stream, tenant, node or region can make any of
 /// these due.
 pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
-    for set in catalog.shard_sets.rows.clone().values() {
-        let is_retired = !is_shard_set_in_use(catalog, set);
+    let mut empty_pool_count = 0;
+    for set in catalog.shard_sets.rows.clone().values().rev() {
+        let mut is_retired = !is_shard_set_in_use(catalog, set);
+        if is_retired && set.owner == ShardSetOwner::Pool {
+            empty_pool_count += 1;
+            is_retired = empty_pool_count > MAX_EMPTY_POOLS;
+        }
         if !is_retired
             && !set.regions.iter().flatten().any(|(_, state)| *state == ShardSetMembership::Erasing)
         {

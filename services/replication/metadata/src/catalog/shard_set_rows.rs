@@ -32,9 +32,11 @@ pub enum ShardSetOwner {
     /// The set belongs to a restricted tenant. It stores the tenant's group state, and the tenant's streams that have
     /// no set of their own.
     Tenant(TenantId),
-    /// The set is shared by the streams that were created while it was the default. None has a lower ID than
-    /// `min_stream_id`.
+    /// The set is shared by the streams that were created while it was the default, from `min_stream_id` on, and by
+    /// those that have moved there.
     Shared { min_stream_id: StreamId },
+    /// The set is shared by streams of any tenant that need its regions and priority, which therefore never change.
+    Pool,
     /// The set is unused. Its row is removed once every region has erased it.
     Retired,
 }

@@ -10,7 +10,7 @@ const UK: RegionId = RegionId(3);
 const FIRST_SET: ShardNo = ShardNo(1024);
 
 /// Returns a catalog with node 1 in us, nodes 2 and 4 in eu, and node 3 in uk.
-fn three_regions() -> Catalog {
+pub(super) fn three_regions() -> Catalog {
     let regions = vec![region_row(1, "us"), region_row(2, "eu"), region_row(3, "uk")];
     let founders =
         vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2), node_row(3, 3, 0xD3), node_row(4, 2, 0xD4)];
@@ -21,13 +21,14 @@ fn three_regions() -> Catalog {
 }
 
 /// Applies a change through its encoded form. Checks that a rejection changes nothing, and that a snapshot is complete.
-fn apply(catalog: &mut Catalog, change: CatalogChange) -> Reply {
+pub(super) fn apply(catalog: &mut Catalog, change: CatalogChange) -> Reply {
     let before = catalog.clone();
     let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
     let reply = reply_from_bytes(&reply).unwrap();
     assert!(reply.is_ok() || *catalog == before);
     let restored = Catalog::from_bytes(&catalog.to_bytes()).unwrap();
     assert_eq!((&restored.shard_sets, &restored.streams), (&catalog.shard_sets, &catalog.streams));
+    assert_eq!((&restored.moves, &restored.homes), (&catalog.moves, &catalog.homes));
     assert_eq!((&restored.tenants, &restored.regions), (&catalog.tenants, &catalog.regions));
     reply
 }
@@ -36,18 +37,22 @@ fn names(regions: &[&str]) -> BTreeSet<RegionName> {
     regions.iter().map(|name| RegionName::new(*name).unwrap()).collect()
 }
 
-fn in_regions(regions: &[&str]) -> StreamSettings {
+pub(super) fn in_regions(regions: &[&str]) -> StreamSettings {
     StreamSettings { regions: names(regions), ..settings(8) }
 }
 
-fn stream_of(reply: Reply) -> Result<Arc<StreamRow>, String> {
+pub(super) fn stream_of(reply: Reply) -> Result<Arc<StreamRow>, String> {
     match reply.map_err(|error| error.message)? {
         CommandOutcome::StreamCreated { stream, .. } | CommandOutcome::StreamUpdated(stream) => Ok(stream),
         other => panic!("{other:?}"),
     }
 }
 
-fn create(catalog: &mut Catalog, name: &str, settings: StreamSettings) -> Result<Arc<StreamRow>, String> {
+pub(super) fn create(
+    catalog: &mut Catalog,
+    name: &str,
+    settings: StreamSettings,
+) -> Result<Arc<StreamRow>, String> {
     let name = StreamName::new(name).unwrap();
     stream_of(apply(
         catalog,
@@ -55,19 +60,23 @@ fn create(catalog: &mut Catalog, name: &str, settings: StreamSettings) -> Result
     ))
 }
 
-fn update(catalog: &mut Catalog, id: StreamId, settings: StreamSettings) -> Result<Arc<StreamRow>, String> {
+pub(super) fn update(
+    catalog: &mut Catalog,
+    id: StreamId,
+    settings: StreamSettings,
+) -> Result<Arc<StreamRow>, String> {
     stream_of(apply(
         catalog,
         CatalogChange::UpdateStream(UpdateStream { id, settings, expected_version: None }),
     ))
 }
 
-fn change(catalog: &mut Catalog, change: ShardSetChange) -> Result<bool, String> {
+pub(super) fn change(catalog: &mut Catalog, change: ShardSetChange) -> Result<bool, String> {
     let outcome = apply(catalog, CatalogChange::ShardSets(change)).map_err(|error| error.message)?;
     Ok(outcome == CommandOutcome::ShardSetsChanged(true))
 }
 
-fn restrict(catalog: &mut Catalog, regions: &[&str]) -> Result<bool, String> {
+pub(super) fn restrict(catalog: &mut Catalog, regions: &[&str]) -> Result<bool, String> {
     change(catalog, ShardSetChange::RestrictTenant { tenant: TenantId::DEFAULT, regions: names(regions) })
 }
 
@@ -119,7 +128,7 @@ fn rejects_impossible_placements() {
     assert_rejected(update(&mut catalog, stream.id, two_copies(&["eu"])), "lower min_regions");
     assert_rejected(create(&mut catalog, "a", two_copies(&["us", "uk"])), "regions [eu, uk], not [uk, us]");
     let plain = create(&mut catalog, "plain", settings(8)).unwrap();
-    assert_rejected(update(&mut catalog, plain.id, in_regions(&["eu"])), "shares its shards");
+    assert_rejected(update(&mut catalog, plain.id, two_copies(&["eu"])), "lower min_regions");
     assert_rejected(restrict(&mut catalog, &["eu"]), "already has streams");
 }
 
@@ -160,7 +169,7 @@ fn region_lock_encoding_is_stable() {
 }
 
 #[test]
-fn region_drains_then_erases_and_cannot_return() {
+fn region_drains_then_erases_and_returns_only_by_a_move() {
     let mut catalog = three_regions();
     let id = create(&mut catalog, "orders", in_regions(&["eu", "uk"])).unwrap().id;
     update(&mut catalog, id, in_regions(&["uk"])).unwrap();
@@ -192,8 +201,8 @@ fn region_drains_then_erases_and_cannot_return() {
     );
     confirm_erased(&mut catalog, 4);
     assert_eq!(catalog.shard_set_membership(EU, FIRST_SET), Some(ShardSetMembership::Erased));
-    assert_rejected(update(&mut catalog, id, in_regions(&["eu", "uk"])), "cannot be added again");
-    assert_rejected(update(&mut catalog, id, in_regions(&[])), "cannot be added again");
+    update(&mut catalog, id, in_regions(&["eu", "uk"])).unwrap();
+    assert!(catalog.must_erase_shard(EU, FIRST_SET) && catalog.moves().is_copying(id));
 }
 
 #[test]

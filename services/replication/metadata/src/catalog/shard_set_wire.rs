@@ -193,6 +193,7 @@ fn shard_set_to_wire(set: &ShardSetRow) -> v1::CatalogShardSet {
         ShardSetOwner::Streams(ids) => wire.stream_ids = ids.iter().map(|id| id.0).collect(),
         ShardSetOwner::Tenant(tenant) => wire.tenant_id = Some(tenant.0),
         ShardSetOwner::Shared { min_stream_id } => wire.shared_from_stream_id = Some(min_stream_id.0),
+        ShardSetOwner::Pool => wire.is_pool = true,
         ShardSetOwner::Retired => {}
     }
     wire
@@ -202,6 +203,7 @@ fn shard_set_from_wire(wire: v1::CatalogShardSet) -> Result<ShardSetRow, Catalog
     let owner = match (wire.tenant_id, wire.shared_from_stream_id) {
         (Some(tenant), _) => ShardSetOwner::Tenant(TenantId(tenant)),
         (_, Some(from)) => ShardSetOwner::Shared { min_stream_id: StreamId(from) },
+        _ if wire.is_pool => ShardSetOwner::Pool,
         _ if wire.stream_ids.is_empty() => ShardSetOwner::Retired,
         _ => ShardSetOwner::Streams(wire.stream_ids.into_iter().map(StreamId).collect()),
     };

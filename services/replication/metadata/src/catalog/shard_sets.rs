@@ -6,15 +6,18 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use meridian_types::generation::Generation;
 use meridian_types::home::StreamHome;
 use meridian_types::limits::SHARDS;
 use meridian_types::{
-    Lane, Origin, Priority, RegionId, RegionName, ShardId, ShardNo, ShardRange, StreamId, TenantId,
+    Lane, Origin, Partition, Priority, RegionId, RegionName, Seq, ShardId, ShardNo, ShardRange, StreamId,
+    TenantId,
 };
 
 use super::domains::FailoverDomain;
+use super::move_rows::{MovePhase, StreamMove, StreamPlacement};
 use super::rows::StreamRow;
-use super::shard_set_rows::{ShardSetMembership, ShardSetRow};
+use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 use super::state::Catalog;
 
 impl Catalog {
@@ -62,8 +65,71 @@ impl Catalog {
     pub fn shard_of(&self, lane: Lane) -> Option<ShardId> {
         let row =
             self.stream(lane.stream).or_else(|| self.stream_deletion(lane.stream).map(|row| &row.stream));
-        let range = self.shard_range(lane.origin, row.and_then(|row| row.shard_set_shards))?;
-        Some(ShardId { origin: lane.origin, no: range.shard_of(lane.stream, lane.partition) })
+        let origin = row.map_or(lane.origin, |row| row.custodian(lane.origin));
+        let range = self.shard_range(origin, row.and_then(|row| row.shard_set_shards))?;
+        Some(ShardId { origin, no: range.shard_of(lane.stream, lane.partition) })
+    }
+
+    /// Like [`Catalog::shard_of`], in the placement of `row`. The shard's origin is the lane's [custodian](StreamRow::custodian).
+    pub fn shard_of_row(&self, row: &StreamRow, origin: Origin, partition: Partition) -> Option<ShardId> {
+        let origin = row.custodian(origin);
+        Some(ShardId {
+            origin,
+            no: self.shard_range(origin, row.shard_set_shards)?.shard_of(row.id, partition),
+        })
+    }
+
+    /// Whether a lane is complete, because its shard is or because a custodian stores it. A later move can reopen it.
+    pub fn lane_has_ended(&self, lane: Lane) -> bool {
+        self.shard_of(lane).is_some_and(|shard| shard.origin != lane.origin || self.shard_has_ended(shard))
+    }
+
+    /// Returns the row that a stream will have after the move that is being copied.
+    pub fn target_row(&self, stream: StreamId) -> Option<StreamRow> {
+        let pending = self.moves.get(stream).filter(|pending| pending.phase != MovePhase::Queued)?;
+        let placement = Some(pending.target.clone());
+        Some(StreamRow {
+            shard_set_shards: pending.shards,
+            placement,
+            ..StreamRow::clone(self.stream(stream)?)
+        })
+    }
+
+    /// Returns the copy that readers and writers of a stream use, also while its deletion is pending.
+    pub fn active_generation(&self, stream: StreamId) -> Generation {
+        let row = self.stream(stream).or_else(|| self.stream_deletion(stream).map(|row| &row.stream));
+        row.and_then(|row| row.placement.as_deref()).map(StreamPlacement::to_generation).unwrap_or_default()
+    }
+
+    /// Returns the seq below which a replica lacks part of a moved stream's history. It is 0 if the log may have lost it.
+    pub fn copy_end_seq(&self, stream: StreamId, shard: ShardId) -> Seq {
+        let Some(placement) = self.stream(stream).and_then(|row| row.placement.as_ref()) else {
+            return Seq::ZERO;
+        };
+        let is_intact = !self.origin_has_ended(shard.origin)
+            && self.restores.era_increase(shard, stream)
+                == placement.earlier_shard_eras.get(&shard).copied().unwrap_or(0);
+        placement.copy_ends.get(&shard).copied().filter(|_| is_intact).unwrap_or(Seq::ZERO)
+    }
+
+    /// Whether a stream's copy will never be used again. A true result is final, even on a lagging replica.
+    pub fn is_generation_discarded(&self, stream: StreamId, generation: u32) -> bool {
+        let row = self.stream(stream).or_else(|| self.stream_deletion(stream).map(|row| &row.stream));
+        let is_target = |pending: &StreamMove| {
+            pending.phase != MovePhase::Queued && pending.target.generation == generation
+        };
+        self.moves.last_generations.get(&stream).is_some_and(|last| generation <= *last)
+            && row.is_none_or(|row| row.generation() != generation)
+            && !self.moves.get(stream).is_some_and(is_target)
+    }
+
+    /// Returns the stream whose regions and priority a dead-letter stream follows.
+    pub fn dead_letter_source(&self, row: &StreamRow) -> Option<&Arc<StreamRow>> {
+        if let Some(source) = self.moves.source_of(row.id) {
+            return self.stream(source);
+        }
+        let ShardSetOwner::Streams(ids) = &self.shard_set_of(row)?.owner else { return None };
+        ids.iter().find_map(|id| self.stream(*id)).filter(|source| source.id != row.id)
     }
 
     /// Returns the shard in which `origin` stores the state of a group, queue or transaction.
@@ -82,9 +148,11 @@ impl Catalog {
 
     /// Iterates over the origins that have or had lanes of the stream.
     pub fn origins_of<'a>(&'a self, stream: &StreamRow) -> impl Iterator<Item = Origin> + use<'a> {
-        let shards = stream.shard_set_shards;
-        let origins = self.regions().flat_map(|region| region.origins());
-        origins.filter(move |origin| self.shard_range(*origin, shards).is_some())
+        let (shards, placement) = (stream.shard_set_shards, stream.placement.clone());
+        self.regions().flat_map(|region| region.origins()).filter(move |&origin| {
+            let custodian = placement.as_ref().map_or(origin, |placement| placement.custodian(origin));
+            self.shard_range(custodian, shards).is_some()
+        })
     }
 
     /// Iterates over all shards of an origin, in order: the region's own shards, then those of sets.
@@ -156,6 +224,7 @@ impl Catalog {
     /// Whether a stream has a shard set or is excluded from a failover domain. Its dead-letter streams inherit both.
     pub fn has_own_placement(&self, stream: &StreamRow) -> bool {
         stream.shard_set_shards.is_some()
+            || self.moves.get(stream.id).is_some()
             || self
                 .homes
                 .domain(stream.tenant)

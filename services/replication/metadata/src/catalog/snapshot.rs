@@ -65,6 +65,7 @@ impl Catalog {
             share_groups: self.share_groups.to_wire(),
             links: self.link_settings.to_wire(),
             shard_sets: shard_sets_to_wire(&self.shard_sets),
+            stream_moves: self.moves.to_wire(),
             billing: billing::billing_to_snapshot(&self.billing),
             schemas: self.schemas.to_snapshot(),
             ..v1::CatalogState::default()
@@ -169,6 +170,8 @@ impl Catalog {
         catalog.link_settings =
             super::links::LinkSettingsTable::from_wire(state.links).map_err(to_unsupported_error)?;
         catalog.shard_sets = shard_sets_from_wire(state.shard_sets).map_err(to_unsupported_error)?;
+        catalog.moves = super::move_rows::StreamMoves::from_wire(state.stream_moves.unwrap_or_default())
+            .map_err(to_unsupported_error)?;
         for row in state.share_groups {
             catalog.share_groups.put(row).map_err(to_unsupported_error)?;
         }

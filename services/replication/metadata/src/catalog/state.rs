@@ -24,6 +24,7 @@ use super::compaction::CompactionHorizon;
 use super::failovers::Failovers;
 use super::homes::StreamHomes;
 use super::links::{LinkSettings, LinkSettingsTable};
+use super::move_rows::StreamMoves;
 use super::region_state::RegionState;
 use super::reply::CommandOutcome;
 use super::restore_rows::Restores;
@@ -74,6 +75,7 @@ pub struct Catalog {
     pub(crate) restores: Restores,
     pub(crate) tiers: Tiers,
     pub(crate) shard_sets: ShardSets,
+    pub(crate) moves: StreamMoves,
     pub(crate) schemas: SchemaStore,
     /// Total number of partitions in each tenant's streams.
     pub(crate) partition_counts: RedBlackTreeMapSync<TenantId, u64>,
@@ -344,21 +346,42 @@ impl Catalog {
         if lane.partition == ORDER_PARTITION {
             return 0;
         }
+        self.restores.restored_before(lane.stream).era() + self.era_increase_of(lane)
+    }
+
+    /// Returns the part of a lane's era that restores of shards and regions have caused.
+    pub(super) fn era_increase_of(&self, lane: Lane) -> u32 {
         let shard = if self.restores.shard_eras.is_empty() { None } else { self.shard_of(lane) };
-        self.restores.restored_before(lane.stream).era()
-            + shard.map_or(0, |shard| self.restores.era_increase(shard, lane.stream))
+        let Some(shard) = shard else { return 0 };
+        let increase = self.restores.era_increase(shard, lane.stream);
+        let placement = self.stream(lane.stream).and_then(|row| row.placement.as_ref());
+        placement.map_or(increase, |placement| placement.era_increase(lane.origin, shard, increase))
+    }
+
+    /// Returns the highest [`Catalog::era_increase_of`] among an origin's lanes of a stream.
+    pub(super) fn highest_era_increase(&self, stream: &StreamRow, origin: meridian_types::Origin) -> u32 {
+        let increase_of = |no: u32| {
+            let shard = self.shard_of_row(stream, origin, Partition(no))?;
+            let increase = self.restores.era_increase(shard, stream.id);
+            Some(
+                stream
+                    .placement
+                    .as_ref()
+                    .map_or(increase, |placement| placement.era_increase(origin, shard, increase)),
+            )
+        };
+        (0..stream.settings.partitions).filter_map(increase_of).max().unwrap_or(0)
     }
 
     /// Returns the highest [`Catalog::era_of`] among the stream's lanes.
     pub fn highest_era_of(&self, stream: &StreamRow) -> u32 {
-        let has_lane_in = |shard: &ShardId| {
-            self.shard_range(shard.origin, stream.shard_set_shards).is_some_and(|range| {
-                (0..stream.settings.partitions).any(|no| range.shard_of(stream.id, Partition(no)) == shard.no)
-            })
-        };
-        let shards = self.restores.shard_eras.keys().copied().filter(has_lane_in);
+        let origins = self.origins_of(stream).filter(|_| !self.restores.shard_eras.is_empty());
         self.restores.restored_before(stream.id).era()
-            + shards.map(|shard| self.restores.era_increase(shard, stream.id)).max().unwrap_or(0)
+            + origins.map(|origin| self.highest_era_increase(stream, origin)).max().unwrap_or(0)
+    }
+
+    pub fn moves(&self) -> &StreamMoves {
+        &self.moves
     }
 
     /// Returns how often a shard's era has been raised.

@@ -139,7 +139,10 @@ fn merged_source(
         if !sources.insert(from) || !targets.insert(to) {
             return Err(error("`origins` must map one to one, and agree with its earlier restores"));
         }
-        if catalog.origin_has_ended(to) || catalog.shard_range(to, stream.shard_set_shards).is_none() {
+        if catalog.origin_has_ended(to)
+            || stream.custodian(to) != to
+            || catalog.shard_range(to, stream.shard_set_shards).is_none()
+        {
             return Err(error(&format!("origin {to} does not write to it; choose one of its regions")));
         }
     }

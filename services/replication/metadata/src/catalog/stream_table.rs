@@ -5,12 +5,13 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use meridian_types::settings::{LogCompaction, TieringPolicy};
-use meridian_types::{StreamId, TenantId};
+use meridian_types::{ShardNo, StreamId, TenantId};
 use meridian_wire::v1;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use prost::{DecodeError, Message as _};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
+use super::move_rows::SetReferences;
 use super::rows::StreamRow;
 use super::state::Catalog;
 
@@ -21,6 +22,7 @@ const STREAMS_FIELD_NUMBER: u32 = 9;
 pub(crate) struct StreamTable {
     rows: RedBlackTreeMapSync<StreamId, Arc<StreamRow>>,
     compacted_or_tiered: RedBlackTreeSetSync<StreamId>,
+    set_references: SetReferences,
 }
 
 impl Deref for StreamTable {
@@ -39,12 +41,23 @@ impl StreamTable {
         } else if self.compacted_or_tiered.contains(&id) {
             self.compacted_or_tiered.remove_mut(&id);
         }
+        if let Some(old) = self.rows.get(&id) {
+            self.set_references.remove(old.first_shard());
+        }
+        self.set_references.add(row.first_shard());
         self.rows.insert_mut(id, row);
     }
 
     pub fn remove_mut(&mut self, id: &StreamId) {
         self.compacted_or_tiered.remove_mut(id);
+        if let Some(old) = self.rows.get(id) {
+            self.set_references.remove(old.first_shard());
+        }
         self.rows.remove_mut(id);
+    }
+
+    pub(super) fn uses_set(&self, set: ShardNo) -> bool {
+        self.set_references.contains(set)
     }
 
     /// Encodes `state` as if its empty list of streams held these rows.

@@ -18,6 +18,8 @@ mod domains_tests;
 mod failovers_tests;
 #[path = "homes_tests.rs"]
 mod homes_tests;
+#[path = "move_tests.rs"]
+mod move_tests;
 #[path = "restore_tests.rs"]
 mod region_restore;
 #[path = "removal_tests.rs"]

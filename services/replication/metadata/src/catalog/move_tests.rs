@@ -1,0 +1,184 @@
+//! Tests of moves between shards, and of pools.
+
+use meridian_types::Priority;
+use meridian_wire::v1;
+
+use super::shard_set_tests::{apply, change, create, in_regions, restrict, stream_of, three_regions, update};
+use super::*;
+
+const STREAM: StreamId = StreamId(1);
+const US: Origin = Origin::first(RegionId(1));
+const EU: Origin = Origin::first(RegionId(2));
+
+fn with_stream(settings: StreamSettings) -> Catalog {
+    let mut catalog = three_regions();
+    assert_eq!(create(&mut catalog, "orders", settings).unwrap().id, STREAM);
+    catalog
+}
+
+fn step(catalog: &mut Catalog, change: MoveChange) -> bool {
+    apply(catalog, CatalogChange::from_move_change(STREAM, change)).unwrap()
+        == CommandOutcome::ShardSetsChanged(true)
+}
+
+fn move_to_pool(catalog: &mut Catalog, shard_count: u32) -> bool {
+    step(catalog, MoveChange::Plan(v1::CatalogPlanMove { set: None, shard_count }))
+}
+
+/// Begins the switch, and returns the command that ends it.
+fn begin(catalog: &mut Catalog) -> MoveChange {
+    let generation = catalog.target_row(STREAM).unwrap().generation();
+    assert!(step(catalog, MoveChange::BeginSwitch(generation)) && catalog.moves().is_switching(STREAM));
+    MoveChange::EndSwitch(v1::CatalogEndSwitch {
+        revision: catalog.homes().write_revision(STREAM),
+        ..Default::default()
+    })
+}
+
+fn switch(catalog: &mut Catalog) {
+    let end = begin(catalog);
+    assert!(step(catalog, end) && catalog.moves().get(STREAM).is_none());
+}
+
+fn confirm(catalog: &mut Catalog, nodes: &[u32]) {
+    for &node in nodes {
+        let revisions = [(STREAM.0, catalog.moves().cleanup(STREAM).unwrap().revision)].into();
+        assert!(step(catalog, MoveChange::ConfirmCleanups(v1::CatalogConfirmCleanups { node, revisions })));
+    }
+}
+
+fn lane(origin: Origin) -> Lane {
+    Lane { stream: STREAM, partition: Partition(0), origin }
+}
+
+fn restore_shard_of(catalog: &mut Catalog, origin: Origin) {
+    let shard = catalog.shard_of(lane(origin)).unwrap();
+    apply(catalog, CatalogChange::RaiseShardEra(shard)).unwrap();
+}
+
+#[test]
+fn excluded_region_leaves_its_lanes_with_a_custodian_until_it_returns() {
+    let mut catalog = with_stream(settings(8));
+    update(&mut catalog, STREAM, in_regions(&["eu"])).unwrap();
+    assert!(!catalog.lane_has_ended(lane(US)) && !catalog.is_generation_discarded(STREAM, 0));
+    switch(&mut catalog);
+    assert_eq!(catalog.shard_of(lane(US)), catalog.shard_of(lane(EU)));
+    assert_eq!(catalog.origins_of(catalog.stream(STREAM).unwrap()).count(), 3);
+    assert_eq!([0, 1, 2].map(|number| catalog.is_generation_discarded(STREAM, number)), [true, false, false]);
+    confirm(&mut catalog, &[1, 2, 3]);
+    assert_eq!(catalog.moves().cleanup(STREAM).unwrap().excluded_regions, [1, 3]);
+    confirm(&mut catalog, &[4]);
+    assert_eq!(catalog.moves().cleanup(STREAM), None);
+
+    update(&mut catalog, STREAM, settings(8)).unwrap();
+    switch(&mut catalog);
+    assert!(!catalog.lane_has_ended(lane(US)));
+    assert_eq!(
+        (catalog.stream(STREAM).unwrap().shard_set_shards, catalog.homes().write_revision(STREAM)),
+        (None, 4)
+    );
+}
+
+#[test]
+fn shard_restore_or_partition_increase_discards_the_copy_and_lifts_the_fence() {
+    for is_restore in [true, false] {
+        let mut catalog = with_stream(settings(8));
+        assert!(move_to_pool(&mut catalog, 2) && !move_to_pool(&mut catalog, 2));
+        let end = begin(&mut catalog);
+        if is_restore {
+            restore_shard_of(&mut catalog, US);
+        } else {
+            update(&mut catalog, STREAM, settings(9)).unwrap();
+        }
+        assert!(!step(&mut catalog, end) && !step(&mut catalog, MoveChange::BeginSwitch(1)));
+        assert_eq!(
+            [0, 1, 2].map(|number| catalog.is_generation_discarded(STREAM, number)),
+            [false, true, false]
+        );
+        assert_eq!(catalog.homes().write_revision(STREAM), 2);
+        switch(&mut catalog);
+    }
+}
+
+#[test]
+fn conversion_interrupts_the_switch_but_keeps_the_copy() {
+    let mut catalog = with_stream(settings(8));
+    move_to_pool(&mut catalog, 2);
+    let end = begin(&mut catalog);
+    let convert = v1::CatalogBeginConversion { stream_id: STREAM.0, region: 1, ordered: false };
+    apply(&mut catalog, CatalogChange::from_home_change(HomeChange::BeginConversion(convert))).unwrap();
+    assert!(!step(&mut catalog, end) && catalog.homes().pending_conversion(STREAM).is_some());
+    assert_eq!(catalog.target_row(STREAM).unwrap().generation(), 1);
+}
+
+#[test]
+fn eras_follow_the_lane_and_not_its_shard_or_custodian() {
+    let mut catalog = with_stream(settings(8));
+    let eras = |catalog: &Catalog| [US, EU].map(|origin| catalog.era_of(lane(origin)));
+    restore_shard_of(&mut catalog, US);
+    restore_shard_of(&mut catalog, EU);
+    update(&mut catalog, STREAM, in_regions(&["eu"])).unwrap();
+    switch(&mut catalog);
+    assert_eq!(eras(&catalog), [1, 1]);
+    restore_shard_of(&mut catalog, EU);
+    assert_eq!(eras(&catalog), [1, 2]);
+    update(&mut catalog, STREAM, settings(8)).unwrap();
+    switch(&mut catalog);
+    assert_eq!(eras(&catalog), [1, 2]);
+}
+
+#[test]
+fn cancelling_restores_the_settings_of_a_stream_and_its_dead_letters() {
+    let mut catalog = with_stream(settings(8));
+    let dead_letters = create(&mut catalog, "dead", settings(8)).unwrap().id;
+    assert!(step(&mut catalog, MoveChange::AdoptDeadLetterStream(dead_letters.0)));
+    update(&mut catalog, STREAM, StreamSettings { priority: Priority::High, ..in_regions(&["eu"]) }).unwrap();
+    assert_eq!(catalog.moves().running().count(), 2);
+    assert!(update(&mut catalog, dead_letters, settings(8)).unwrap_err().contains("update orders instead"));
+    assert!(step(&mut catalog, MoveChange::Cancel(true)));
+    assert!(
+        catalog.streams().all(|row| row.settings == settings(8) && catalog.moves().get(row.id).is_none())
+    );
+}
+
+#[test]
+fn source_set_stays_until_all_nodes_know_of_the_move() {
+    let mut catalog = with_stream(in_regions(&["eu"]));
+    let source = catalog.stream(STREAM).unwrap().first_shard();
+    move_to_pool(&mut catalog, 0);
+    switch(&mut catalog);
+    assert!(catalog.may_store_shard(EU.region, source));
+    confirm(&mut catalog, &[1, 2, 3, 4]);
+    assert!(catalog.must_erase_shard(EU.region, source));
+}
+
+#[test]
+fn restricted_streams_share_a_pool_that_never_changes() {
+    let mut catalog = three_regions();
+    restrict(&mut catalog, &["eu", "uk"]).unwrap();
+    let urgent = StreamSettings { priority: Priority::High, ..settings(1) };
+    let rows: Vec<_> =
+        (0..20).map(|no| create(&mut catalog, &format!("s{no}"), urgent.clone()).unwrap()).collect();
+    let (source, name) = (rows[19].id, StreamName::new("dead").unwrap());
+    let create_dead_letters = ShardSetChange::CreateDeadLetterStream { source, name, settings: settings(1) };
+    let dead_letters = stream_of(apply(&mut catalog, CatalogChange::ShardSets(create_dead_letters))).unwrap();
+    assert_eq!(
+        (catalog.shard_sets().count(), catalog.dead_letter_source(&dead_letters)),
+        (4, Some(&rows[19]))
+    );
+    let pool = catalog.shard_set_of(&dead_letters).cloned();
+    restrict(&mut catalog, &["eu"]).unwrap();
+    assert_eq!(catalog.shard_set_of(&dead_letters).cloned(), pool);
+    assert_eq!((catalog.moves().running().count(), catalog.moves().queued().count()), (8, 11));
+}
+
+#[test]
+fn stream_moves_to_the_shards_that_shard_grow_added() {
+    let mut catalog = with_stream(settings(8));
+    assert!(!move_to_pool(&mut catalog, 0));
+    change(&mut catalog, ShardSetChange::SetDefaultShardCount(32)).unwrap();
+    assert!(move_to_pool(&mut catalog, 0));
+    switch(&mut catalog);
+    change(&mut catalog, ShardSetChange::SetDefaultShardCount(64)).unwrap();
+    assert!(catalog.may_store_shard(US.region, catalog.shard_of(lane(US)).unwrap().no));
+}

@@ -26,6 +26,7 @@ use meridian_storage::{
     RecoveredVolume, ReplayPoint, Volume, VolumeConfig, VolumeDamage, VolumeReader, VolumeWriter,
     WriterConfig, WriterHandle,
 };
+use meridian_types::generation::Generation;
 use meridian_types::{Lane, LeaderEpoch, LogEnd, Offset, Seq, ShardId, StreamId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -52,6 +53,23 @@ impl ShardPlacementView for CatalogBackedPlacement {
 
     fn accepts_internal_writes(&self, shard: ShardId) -> bool {
         shard_accepts_write(&self.0.state(), shard, ShardWriteKind::Internal)
+    }
+
+    fn active_generation(&self, stream: StreamId) -> Generation {
+        self.0.state().active_generation(stream)
+    }
+
+    fn is_generation_discarded(&self, stream: StreamId, generation: u32) -> bool {
+        self.0.state().is_generation_discarded(stream, generation)
+    }
+
+    fn writable_generation(&self, shard: ShardId, lane: Lane) -> Option<Generation> {
+        let catalog = self.0.state();
+        // The node that routed the batch may know a stream that this node does not know yet.
+        let is_in_shard =
+            catalog.stream(lane.stream).is_none() || catalog.shard_of(lane).is_none_or(|id| id == shard);
+        (is_in_shard && !catalog.moves().is_switching(lane.stream))
+            .then(|| catalog.active_generation(lane.stream))
     }
 
     fn era(&self, lane: Lane) -> LaneEra {

@@ -63,6 +63,8 @@ pub struct BillingHistory {
     live_streams: BTreeSet<(TenantId, StreamId)>,
     /// The regions of each live stream that is not stored in all regions.
     stream_regions: BTreeMap<StreamId, BTreeSet<RegionId>>,
+    /// The regions that each live stream has left, and how often it has returned to one.
+    departures: BTreeMap<StreamId, (BTreeSet<RegionId>, u32)>,
     /// Stream creations and deletions, in the order of their facts.
     lifecycle_events: Vec<StreamLifecycleEvent>,
     organisations: Organisations,
@@ -305,6 +307,12 @@ impl BillingHistory {
         }
         if self.live_streams.contains(&(tenant, stream)) {
             for region in previous.symmetric_difference(&current) {
+                let (departed, return_count) = self.departures.entry(stream).or_default();
+                if previous.contains(region) {
+                    departed.insert(*region);
+                } else if departed.remove(region) {
+                    *return_count += 1;
+                }
                 self.push_lifecycle_event(
                     Some(*region),
                     fact_time,
@@ -337,6 +345,9 @@ impl BillingHistory {
             }
             None => self.push_lifecycle_event(None, fact_time, tenant, stream, deleted),
         }
+        if deleted {
+            self.departures.remove(&stream);
+        }
     }
 
     fn push_lifecycle_event(
@@ -347,8 +358,9 @@ impl BillingHistory {
         stream: StreamId,
         deleted: bool,
     ) {
+        let returns = self.departures.get(&stream).map_or(0, |(_, return_count)| *return_count);
         let creation_or_deletion =
-            v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted };
+            v1::StreamLife { tenant: tenant.0, stream: stream.0, at_ms: fact_time.0, deleted, returns };
         self.lifecycle_events.push(StreamLifecycleEvent {
             fact_number: self.last_applied_fact_number,
             region,
@@ -372,6 +384,7 @@ persist_struct!(BillingHistory {
     stream_names,
     live_streams,
     stream_regions,
+    departures,
     lifecycle_events,
     organisations,
     rate_cards,

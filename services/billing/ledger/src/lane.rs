@@ -3,7 +3,7 @@
 
 use std::cmp::Ordering;
 
-use meridian_types::{Incarnation, Offset, Seq, ShardNo, Timestamp};
+use meridian_types::{Incarnation, Offset, Origin, Seq, ShardId, ShardNo, Timestamp};
 use meridian_wire::v1;
 
 use crate::codec::persist_struct;
@@ -16,6 +16,14 @@ pub(crate) const MIRROR_AHEAD_GRACE_MS: u64 = 30 * MINUTE_MS;
 /// A version that orders the usage scans of a shard. The incarnation of the scanning region is compared before the seq,
 /// because a restore can shorten the shard's log.
 pub(crate) type UsageScanVersion = (Incarnation, Seq);
+
+pub(crate) fn origin_of_reading(reading: &v1::LaneReading, shard: ShardId) -> Origin {
+    reading
+        .origin
+        .as_ref()
+        .and_then(|origin| meridian_wire::parse_origin(Some(origin)).ok())
+        .unwrap_or(shard.origin)
+}
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LaneReadingState {
@@ -33,7 +41,10 @@ pub(crate) struct LaneReadingState {
     /// When `stored_bytes` last changed. A later change is never dated before this time, which keeps the lane's stored
     /// bytes from being negative at any point in its history.
     pub stored_bytes_changed_at: Timestamp,
-    scan_version: UsageScanVersion,
+    /// Like `stored_bytes`, but also counts readings that arrive before the record of a stream's return to the region.
+    pub reported_bytes: [u64; 2],
+    /// The stream's generation, and the version of the scan.
+    scan_version: (u32, UsageScanVersion),
     /// The highest tier version among the readings of `scan_version`.
     tier_version: u64,
     /// Total bytes copied from other regions to fill gaps.
@@ -47,8 +58,9 @@ impl LaneReadingState {
         reading: &v1::LaneReading,
         scan_version: UsageScanVersion,
     ) -> [u64; 2] {
+        let scan_version = (reading.generation, scan_version);
         if scan_version < self.scan_version {
-            return self.stored_bytes;
+            return self.reported_bytes;
         }
         if scan_version > self.scan_version || reading.bytes > self.appended_bytes {
             (self.scan_version, self.tier_version) = (scan_version, reading.tier_version);
@@ -56,7 +68,7 @@ impl LaneReadingState {
         }
         // Without new frames, the local bytes can only shrink. Without a change to the tier, the tiered bytes can only
         // grow, through eviction. Other values come from an earlier scan and are ignored.
-        let [local_bytes, tiered_bytes] = self.stored_bytes;
+        let [local_bytes, tiered_bytes] = self.reported_bytes;
         let tiered_bytes = match reading.tier_version.cmp(&self.tier_version) {
             Ordering::Less => tiered_bytes,
             Ordering::Equal => tiered_bytes.max(reading.tiered_bytes),
@@ -103,6 +115,7 @@ persist_struct!(LaneReadingState {
     is_appended_bytes_estimated,
     stored_bytes,
     stored_bytes_changed_at,
+    reported_bytes,
     scan_version,
     tier_version,
     filled_bytes,

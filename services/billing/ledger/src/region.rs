@@ -266,18 +266,15 @@ impl RegionLedger {
             self.preexisting_lanes_scanned_at = Some(posting.recording_times.gauge_change_at);
             self.gateway_check.add_known_cause(KnownMismatchCause::MeteringStart);
         }
-        let lanes = readings.lanes.iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0);
-        let bytes: UsageQuantity = lanes
-            .map(|lane| UsageQuantity::from(self.usage_by_stream.apply_reading(scan, lane, posting)))
-            .sum();
-        if bytes > 0 {
-            *self
-                .month_totals
-                .entry(posting.day.month())
-                .or_default()
-                .bytes_by_origin
-                .entry(shard.origin.region)
-                .or_default() += bytes;
+        for lane in readings.lanes.iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0) {
+            let bytes = UsageQuantity::from(self.usage_by_stream.apply_reading(scan, lane, posting));
+            if bytes > 0 {
+                let totals = self.month_totals.entry(posting.day.month()).or_default();
+                *totals
+                    .bytes_by_origin
+                    .entry(crate::lane::origin_of_reading(lane, shard).region)
+                    .or_default() += bytes;
+            }
         }
     }
 

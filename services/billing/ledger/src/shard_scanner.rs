@@ -7,14 +7,14 @@
 
 use std::collections::HashMap;
 
-use meridian_types::{NodeId, Seq, ShardId, TenantId, Timestamp};
+use meridian_types::{NodeId, Origin, Seq, ShardId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::usage_frame::Frame;
 
 use crate::time::{UsageWindowSchedule, add_ms};
 
-/// Maximum lane readings in one usage frame. A reading takes at most 118 bytes, so the frame stays under 256 KiB.
-const MAX_LANES_PER_FRAME: usize = 2_200;
+/// Maximum lane readings in one usage frame. A reading takes at most 132 bytes, so the frame stays under 256 KiB.
+const MAX_LANES_PER_FRAME: usize = 1_950;
 
 /// Produces the usage readings of one shard for as long as this node stays its leader.
 #[derive(Clone, Debug)]
@@ -23,8 +23,8 @@ pub struct ShardUsageScanner {
     shard: ShardId,
     metering_start: Timestamp,
     window_schedule: UsageWindowSchedule,
-    /// The values last reported for each (stream, partition), as the end offset and the byte counts.
-    last_reported_lane_counters: HashMap<(u64, u32), [u64; 5]>,
+    /// The values last reported for each (stream, partition, origin, generation), as the end offset and the byte counts.
+    last_reported_lane_counters: HashMap<(u64, u32, Origin, u32), [u64; 5]>,
     /// The time of the last scan, and the number of lanes that had changed.
     last_scan_time_and_changed_lanes: Option<(Timestamp, usize)>,
 }
@@ -72,8 +72,13 @@ impl ShardUsageScanner {
             lanes.into_iter().filter(|lane| lane.tenant != TenantId::SYSTEM.0).collect();
         changed_lanes.retain(|lane| {
             let lane_counters = [lane.end, lane.bytes, lane.kept_bytes, lane.tiered_bytes, lane.filled_bytes];
-            self.last_reported_lane_counters.insert((lane.stream, lane.partition), lane_counters)
-                != Some(lane_counters)
+            let key = (
+                lane.stream,
+                lane.partition,
+                crate::lane::origin_of_reading(lane, self.shard),
+                lane.generation,
+            );
+            self.last_reported_lane_counters.insert(key, lane_counters) != Some(lane_counters)
         });
         let previous_scan = self
             .last_scan_time_and_changed_lanes

@@ -73,6 +73,10 @@ pub(crate) struct StreamUsage {
     pub lanes: Vec<((Origin, Partition), LaneReadingState)>,
     created_at: Option<Timestamp>,
     pub deleted_at: Option<Timestamp>,
+    /// The start and end of each period that the stream spent in this region before it left and returned.
+    earlier_lifetimes: Vec<(Timestamp, Timestamp)>,
+    /// The highest `returns` of the applied creations and deletions.
+    return_count: u32,
     /// The stream's usage by month. For an archived month, holds only the usage that arrived after archiving.
     usage_by_month: Vec<(Month, StreamMonthUsage)>,
     ingress_comparison: StreamIngressComparison,
@@ -234,7 +238,8 @@ impl UsageByStream {
         posting: &mut FrameUsageCollector<'_, '_>,
     ) -> u64 {
         let key = (TenantId(reading.tenant), StreamId(reading.stream));
-        let (origin, partition) = (scan.shard.origin, Partition(reading.partition));
+        let (origin, partition) =
+            (crate::lane::origin_of_reading(reading, scan.shard), Partition(reading.partition));
         let stream = self.usage_table.entry(key);
         let is_new_lane = stream.lanes.binary_search_by_key(&(origin, partition), |(lane, _)| *lane).is_err();
         let lane_marks = sorted_list_entry_or_default(&mut stream.lanes, (origin, partition));
@@ -246,6 +251,7 @@ impl UsageByStream {
             end_offset: Offset(reading.end),
         };
         let stored_bytes = lane_marks.stored_bytes_after_reading(reading, scan.scan_version);
+        lane_marks.reported_bytes = stored_bytes;
         let (new_bytes, unfetched_bytes) =
             lane_marks.advance_to_reading(reading, posting.recording_times.gauge_change_at);
         let filled_bytes = lane_marks.advance_filled_bytes(reading);
@@ -259,7 +265,7 @@ impl UsageByStream {
             );
         }
         stream.ingress_comparison.predates_metering |= reading.predates;
-        if is_new_lane && scan.is_first_scan && reading.predates {
+        if is_new_lane && scan.is_first_scan && reading.predates && reading.generation == 0 {
             return 0;
         }
         if filled_bytes > 0 {
@@ -311,7 +317,20 @@ impl UsageByStream {
         let tenant = TenantId(event.tenant);
         let stream = self.usage_table.entry((tenant, StreamId(event.stream)));
         let effective_at = posting.effective_time(at);
+        if event.returns < stream.return_count {
+            return;
+        }
+        let is_return = std::mem::replace(&mut stream.return_count, event.returns) < event.returns;
         match (event.deleted, stream.created_at, stream.deleted_at) {
+            (false, created_at, Some(left_at)) if is_return => {
+                let returned_at = effective_at.max(left_at);
+                stream.earlier_lifetimes.extend(created_at.map(|created_at| (created_at, left_at)));
+                (stream.created_at, stream.deleted_at) = (Some(returned_at), None);
+                posting.add_gauge_change(tenant, GaugeMeter::Streams, 1, returned_at);
+                for (lane, state) in stream.lanes.clone() {
+                    stream.set_stored_bytes(tenant, lane, state.reported_bytes, returned_at, posting);
+                }
+            }
             (false, None, None) => {
                 stream.created_at = Some(effective_at);
                 posting.add_gauge_change(tenant, GaugeMeter::Streams, 1, effective_at);
@@ -447,8 +466,10 @@ impl UsageByStream {
         for (key, stream) in self.usage_table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
             let (_, id) = tenant_and_optional_stream(*key);
             if let Some(created_at) = stream.created_at {
-                let lifetime_ms =
-                    stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
+                let current = (created_at, stream.deleted_at.unwrap_or(until));
+                let lifetimes = stream.earlier_lifetimes.iter().copied().chain([current]);
+                let lifetime_ms: u64 =
+                    lifetimes.map(|(start, end)| end.min(until).0.saturating_sub(start.max(from).0)).sum();
                 emit_row(id, None, Meter::Streams, UsageQuantity::from(lifetime_ms / SECOND_MS));
             }
             let months = loaded_months.get(&key.1).unwrap_or(&stream.usage_by_month);
@@ -504,7 +525,15 @@ impl UsageByStream {
 
 persist_struct!(PrincipalUsage { ingress_bytes, egress_bytes, request_count });
 persist_struct!(StreamMonthUsage { ingress_bytes, transfer_bytes, storage_changes, usage_by_principal });
-persist_struct!(StreamUsage { lanes, created_at, deleted_at, usage_by_month, ingress_comparison });
+persist_struct!(StreamUsage {
+    lanes,
+    created_at,
+    deleted_at,
+    earlier_lifetimes,
+    return_count,
+    usage_by_month,
+    ingress_comparison
+});
 persist_struct!(StreamUsageTable { rows, index_by_key, keys });
 persist_struct!(UsageByStream {
     usage_table,

@@ -92,7 +92,8 @@ pub fn readings_frame(origin: Origin, at_ms: u64, lanes: &[v1::LaneReading]) -> 
 }
 
 pub fn lifecycle_frame(stream: u64, at_ms: u64, deleted: bool) -> Frame {
-    let lifecycle_changes = vec![v1::StreamLife { tenant: SHOP_TENANT.0, stream, at_ms, deleted }];
+    let lifecycle_changes =
+        vec![v1::StreamLife { tenant: SHOP_TENANT.0, stream, at_ms, deleted, returns: 0 }];
     Frame::Lives(v1::StreamLives { lives: lifecycle_changes, ..Default::default() })
 }
 

@@ -16,8 +16,13 @@ fn frame_encoding_is_stable() {
         unfetched_to: 8,
         ..lane_reading(1, 3, 9, 5)
     };
-    let lifecycle_records =
-        vec![v1::StreamLife { tenant: 7, stream: 1, at_ms: MARCH_START_MS + SECOND_MS, deleted: true }];
+    let lifecycle_records = vec![v1::StreamLife {
+        tenant: 7,
+        stream: 1,
+        at_ms: MARCH_START_MS + SECOND_MS,
+        deleted: true,
+        returns: 0,
+    }];
     let window_seal = v1::WindowSeal {
         through_ms: MARCH_START_MS + HOUR_MS,
         present_ms: MARCH_START_MS + HOUR_MS + SECOND_MS,

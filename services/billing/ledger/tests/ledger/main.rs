@@ -11,5 +11,6 @@ mod regions;
 mod sim_cluster;
 mod simulation;
 mod snapshots;
+mod stream_moves;
 mod tiered;
 mod usage;

@@ -108,7 +108,7 @@ fn large_reports_are_split_and_sent_less_often() {
     let frames = unwrap_frames(reader.scan(now, Seq(1), (0..6_000).map(large_lane_reading)));
     let completes_scan =
         frames.iter().map(|frame| matches!(frame, Frame::Readings(scan) if scan.through_ms > 0));
-    assert_eq!(completes_scan.collect::<Vec<_>>(), [false, false, true]);
+    assert_eq!(completes_scan.collect::<Vec<_>>(), [false, false, false, true]);
     assert!(
         !reader.is_scan_due(Timestamp(MARCH_START_MS + MINUTE_MS))
             && reader.is_scan_due(Timestamp(MARCH_START_MS + 5 * MINUTE_MS))

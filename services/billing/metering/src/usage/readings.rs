@@ -12,6 +12,7 @@ use meridian_ledger::ShardUsageScanner;
 use meridian_metadata::catalog::Catalog;
 use meridian_shard::{LogReader as IndexReader, ReadError};
 use meridian_storage::index::LaneState;
+use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, LeaderEpoch, Offset, RegionId, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::v1;
@@ -34,11 +35,14 @@ struct ShardMeteringState {
     last_scan_fact_number: Option<u64>,
     /// The lanes whose last reading had retained bytes.
     non_empty_lanes: BTreeSet<Lane>,
+    /// Copies that a move has not switched to yet. The switch changes no index entry, so each scan revisits them.
+    staged_lanes: BTreeSet<Lane>,
     /// The tier version of each stream at the last reading of its lanes.
     tier_versions: BTreeMap<StreamId, u64>,
 }
 
 type MeteringStateByShard = BTreeMap<ShardId, ShardMeteringState>;
+/// All lanes in this module are stored lanes, unless they are called logical.
 type LaneRows = Vec<(Lane, LaneState)>;
 
 impl ShardMeteringState {
@@ -56,6 +60,7 @@ impl ShardMeteringState {
         // Take the set of changed lanes before scanning, so that a lane that changes during a full scan is reported
         // again.
         let mut changed_lanes = index.lane_changes().take_changed_lanes(shard)?;
+        changed_lanes.append(&mut self.staged_lanes);
         if self.last_scan_fact_number? != catalog.billing().last_fact_number() {
             // Add the lanes of deleted streams explicitly, because their index entries do not change until their
             // events are dropped.
@@ -67,8 +72,12 @@ impl ShardMeteringState {
         self.tier_versions.retain(|stream, _| tiers.get(*stream, self.local_region).is_some());
         for tier in tiers.in_region(self.local_region) {
             if self.tier_versions.insert(tier.stream, tier.version) != Some(tier.version) {
-                changed_lanes
-                    .extend(tier.lanes.keys().filter(|lane| catalog.shard_of(**lane) == Some(shard)));
+                changed_lanes.extend(
+                    tier.lanes
+                        .keys()
+                        .filter(|lane| catalog.shard_of(**lane) == Some(shard))
+                        .map(|lane| index.stored_lane(*lane)),
+                );
             }
         }
         Some(changed_lanes)
@@ -82,7 +91,20 @@ impl ShardMeteringState {
         now: Timestamp,
     ) -> Result<Vec<v1::UsageFrame>, ReadError> {
         let mut readings = Vec::with_capacity(lanes.len());
-        for (lane, row) in lanes.iter().filter(|(lane, _)| lane.partition != ORDER_PARTITION) {
+        for (lane, row) in lanes.iter().filter(|(lane, _)| lane.partition.logical() != ORDER_PARTITION) {
+            let (active, generation) = (catalog.active_generation(lane.stream), lane.partition.generation());
+            if generation > active.number && !catalog.is_stream_deleted(lane.stream) {
+                if !index.is_discarded(*lane) {
+                    self.staged_lanes.insert(*lane);
+                }
+                continue;
+            }
+            // A region that the stream has left reports its last usage from the replaced copy.
+            let replaced = Generation { number: generation, custodians: Vec::new() };
+            let Some(logical) = active.logical_lane(*lane).or_else(|| replaced.logical_lane(*lane)) else {
+                continue;
+            };
+            let bytes = index.published_bytes(*lane, row)?;
             let retained_bytes = if catalog.is_stream_deleted(lane.stream) {
                 0
             } else {
@@ -92,23 +114,30 @@ impl ShardMeteringState {
                 0 => self.non_empty_lanes.remove(lane),
                 _ => self.non_empty_lanes.insert(*lane),
             };
-            let unfetched_range = index.lane_changes().last_unreceived_byte_range(*lane).unwrap_or_default();
+            let uncopied_bytes = bytes.saturating_sub(row.total_bytes);
+            let unfetched_range = match index.lane_changes().last_unreceived_byte_range(*lane) {
+                Some(range) if range.start > 0 => range.start + uncopied_bytes..range.end + uncopied_bytes,
+                range => 0..range.unwrap_or_default().end + uncopied_bytes,
+            };
             let tier = catalog.tiers().get(lane.stream, self.local_region);
-            let tier_lane = tier.and_then(|tier| tier.lanes.get(lane));
-            let measure = |part: Range<Offset>| index.payload_bytes_between(*lane, part.start, part.end);
+            let tier_lane = tier.and_then(|tier| tier.lanes.get(&logical));
+            let measure =
+                |part: Range<Offset>| index.stored().payload_bytes_between(*lane, part.start, part.end);
             let tiered_bytes = tier_lane.map_or(Ok(0), |tier_lane| {
                 bytes_only_in_tier(tier_lane, row.start_offset..row.end_offset, retained_bytes, measure)
             })?;
             readings.push(v1::LaneReading {
                 tenant: row.tenant.0,
                 stream: lane.stream.0,
-                partition: lane.partition.0,
+                partition: logical.partition.0,
+                generation,
+                origin: (logical.origin != lane.origin).then(|| logical.origin.into()),
                 end: row.end_offset.0,
-                bytes: row.total_bytes,
+                bytes,
                 kept_bytes: retained_bytes,
-                predates: catalog.billing().predates_metering(lane.stream, lane.origin),
-                unfetched_from: unfetched_range.start.min(row.total_bytes),
-                unfetched_to: unfetched_range.end.min(row.total_bytes),
+                predates: catalog.billing().predates_metering(lane.stream, logical.origin),
+                unfetched_from: unfetched_range.start.min(bytes),
+                unfetched_to: unfetched_range.end.min(bytes),
                 tiered_bytes,
                 filled_bytes: tier_lane.map_or(0, |tier_lane| tier_lane.filled_bytes),
                 tier_version: tier.map_or(0, |tier| tier.version),
@@ -133,7 +162,7 @@ fn scan_shards(
     for (&id, shard) in led_shards.iter_mut().filter(|(_, shard)| is_final_scan || shard.is_scan_due(now)) {
         match shard
             .changed_lanes(id, index, catalog)
-            .map(|changed_lanes| read_lane_rows(index, changed_lanes))
+            .map(|changed_lanes| read_lane_rows(&index.stored(), changed_lanes))
         {
             Some(Ok(rows)) => _ = lanes.insert(id, rows),
             Some(Err(_)) | None => _ = full_scan_shards.insert(id),
@@ -142,7 +171,7 @@ fn scan_shards(
     }
     if !full_scan_shards.is_empty() {
         // Read all lanes once for all the shards, because the index orders its rows by stream and not by shard.
-        match index.all_lanes() {
+        match index.stored().all_lanes() {
             Ok(all_lanes) => {
                 lanes.extend(full_scan_shards.iter().map(|id| (*id, Vec::new())));
                 for row in all_lanes.into_iter().filter(|(_, row)| full_scan_shards.contains(&row.shard)) {
@@ -231,6 +260,7 @@ impl UsageMeteringService {
                     is_shard_being_removed: false,
                     last_scan_fact_number: None,
                     non_empty_lanes: BTreeSet::new(),
+                    staged_lanes: BTreeSet::new(),
                     tier_versions: BTreeMap::new(),
                 });
             let is_shard_being_removed = is_region_draining || catalog.must_erase_shard(local_region, id.no);

@@ -359,6 +359,7 @@ async fn serve_shards(
     let _ = late_services.admin_api.set(admin.clone());
     let stats = late_services.stats.get_or_init(|| StatsCollector::new(admin.clone()));
     tasks.spawn(stats.clone().run_sampler());
+    tasks.spawn(meridian_admin::operate::busy_streams::move_busy_streams(admin.clone()));
     let compaction = late_services.compaction.get_or_init(|| CompactionMonitor::new(admin.gateway().clone()));
     let check_interval = node.config.storage.retention_check_every.get();
     tasks.spawn(compaction.clone().run(check_interval, node.config.storage.dropped_leaves_within.get()));

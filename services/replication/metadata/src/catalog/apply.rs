@@ -38,11 +38,12 @@ use super::rows::{MAX_PAST_PARTITION_COUNTS, NodeRow, RegionRow, StreamRow, Stre
 use super::schemas::change_schemas;
 use super::shard_set_changes::{
     advance_shard_set_retirement, assign_shards_to_stream, finish_shard_set_draining,
-    record_shard_set_erasure_result, restrict_tenant, set_default_shard_count, update_stream_shard_set,
+    record_shard_set_erasure_result, set_default_shard_count, update_stream_shard_set,
 };
 use super::shard_set_wire::ShardSetChange;
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
 use super::stream_restores::{record_deletion, restore_stream};
+use super::tenant_move_changes::{advance_tenant_move, set_tenant_regions};
 use super::tier_changes::{change_tiers, erase_departed_tiers};
 use crate::catalog::FeatureLevel;
 
@@ -82,7 +83,9 @@ fn required_feature_level(change: &CatalogChange) -> FeatureLevel {
             FeatureLevel::V0_4
         }
         CatalogChange::Failovers(_) | CatalogChange::Tiers(_) => FeatureLevel::V0_4,
-        CatalogChange::ShardSets(ShardSetChange::SetRegionLock { .. }) => FeatureLevel::V0_4,
+        CatalogChange::ShardSets(
+            ShardSetChange::SetRegionLock { .. } | ShardSetChange::AdvanceTenantMove(_),
+        ) => FeatureLevel::V0_4,
         CatalogChange::ShardSets(_) => FeatureLevel::V0_3,
         CatalogChange::Schemas(_) | CatalogChange::Homes(_) => FeatureLevel::V0_3,
         CatalogChange::BootstrapCluster(_)
@@ -286,8 +289,9 @@ impl Catalog {
             }
             ShardSetChange::RestrictTenant { tenant, regions } => {
                 check_region_lock(self, tenant, &regions)?;
-                restrict_tenant(self, tenant, &regions, at)?
+                set_tenant_regions(self, tenant, regions, at)?
             }
+            ShardSetChange::AdvanceTenantMove(command) => advance_tenant_move(self, command, at),
             ShardSetChange::SetRegionLock { tenant, locked } => set_region_lock(self, tenant, locked)?,
             ShardSetChange::SetDefaultShardCount(count) => set_default_shard_count(self, count)?,
             ShardSetChange::FinishDraining { set, region, expected_version } => {

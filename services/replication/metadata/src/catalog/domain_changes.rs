@@ -100,6 +100,11 @@ pub fn check_may_survive(
             "tenant {name} cannot survive the loss of a region, because only one region stores it; use a tenant with two or more regions"
         )));
     }
+    if catalog.tenant_move(tenant).is_some() {
+        return Err(stream_home_error(format!(
+            "tenant {name} cannot survive the loss of a region yet, because it is being restricted; wait for that"
+        )));
+    }
     let is_changing = |row: &&Arc<StreamRow>| {
         !excluded.contains(&row.id)
             && catalog.moves.get(row.id).is_some()

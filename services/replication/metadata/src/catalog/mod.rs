@@ -66,6 +66,8 @@ mod snapshot;
 mod state;
 mod stream_restores;
 mod stream_table;
+mod tenant_move_changes;
+mod tenant_move_rows;
 #[cfg(test)]
 mod tests;
 mod tier_changes;
@@ -129,6 +131,7 @@ pub use shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 pub use shard_set_wire::ShardSetChange;
 pub use share_groups::ShareGroups;
 pub use state::Catalog;
+pub use tenant_move_rows::{TenantMove, TenantMovePhase};
 pub use tier_rows::{StreamTier, TierLane};
 pub use tiers::{TenantKey, Tiers};
 pub use transaction_cuts::CutOutcome;

@@ -521,6 +521,7 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
             ShardSetOwner::Streams(_) | ShardSetOwner::Pool => has_deleted_stream(),
             ShardSetOwner::Tenant(tenant) => {
                 catalog.tenant(*tenant).is_some_and(|row| row.shard_set_shards == shards)
+                    || catalog.tenant_move(*tenant).is_some_and(|pending| pending.target == set.shards)
             }
             ShardSetOwner::Shared { .. } => catalog.default_shards() == shards || has_deleted_stream(),
             ShardSetOwner::Retired => false,

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use meridian_types::{NodeId, Priority, RegionId, ShardNo, ShardRange, StreamId, TenantId};
 use rpds::RedBlackTreeMapSync;
 
+use super::tenant_move_rows::TenantMoves;
+
 /// The state of a region in a shard set. A region that has started erasing cannot rejoin the set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShardSetMembership {
@@ -85,4 +87,5 @@ pub(crate) struct ShardSets {
     pub allocated_shard_count: u16,
     /// The shards for new streams. `None` if these are the regions' own shards.
     pub default_shards: Option<ShardRange>,
+    pub tenant_moves: Arc<TenantMoves>,
 }

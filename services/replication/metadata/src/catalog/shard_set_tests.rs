@@ -129,7 +129,7 @@ fn rejects_impossible_placements() {
     assert_rejected(create(&mut catalog, "a", two_copies(&["us", "uk"])), "regions [eu, uk], not [uk, us]");
     let plain = create(&mut catalog, "plain", settings(8)).unwrap();
     assert_rejected(update(&mut catalog, plain.id, two_copies(&["eu"])), "lower min_regions");
-    assert_rejected(restrict(&mut catalog, &["eu"]), "already has streams");
+    assert_rejected(restrict(&mut catalog, &["eu"]), "must be among the tenant's");
 }
 
 #[test]

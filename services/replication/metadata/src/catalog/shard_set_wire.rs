@@ -14,12 +14,15 @@ use super::error::{CatalogError, malformed_error};
 use super::fields::{field_to_u16, invalid_name_error};
 use super::rows::StreamSettings;
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow, ShardSets};
+use super::tenant_move_rows::TenantMoves;
 
 /// A change to shard sets. A stream's own regions and priority are not changed here, but by a stream update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ShardSetChange {
     /// Sets the regions that may store a tenant's data. No regions means all.
     RestrictTenant { tenant: TenantId, regions: BTreeSet<RegionName> },
+    /// Continues the move that precedes the first restriction of a tenant that has streams.
+    AdvanceTenantMove(v1::CatalogAdvanceTenantMove),
     /// Locks or unlocks a restricted tenant's regions.
     SetRegionLock { tenant: TenantId, locked: bool },
     /// Increases the number of shards over which new streams are spread.
@@ -41,6 +44,7 @@ impl From<&ShardSetChange> for v1::CatalogShardSetChange {
                 let regions = regions.iter().map(ToString::to_string).collect();
                 WireChange::RestrictTenant(v1::CatalogRestrictTenant { tenant_id: tenant.0, regions })
             }
+            ShardSetChange::AdvanceTenantMove(command) => WireChange::AdvanceTenantMove(*command),
             &ShardSetChange::SetRegionLock { tenant, locked } => {
                 WireChange::SetRegionLock(v1::CatalogSetRegionLock { tenant_id: tenant.0, locked })
             }
@@ -86,6 +90,7 @@ impl TryFrom<v1::CatalogShardSetChange> for ShardSetChange {
                     tenant: TenantId(restrict.tenant_id),
                     regions: region_names_from_wire(restrict.regions)?,
                 },
+                WireChange::AdvanceTenantMove(command) => Self::AdvanceTenantMove(command),
                 WireChange::SetRegionLock(lock) => {
                     Self::SetRegionLock { tenant: TenantId(lock.tenant_id), locked: lock.locked }
                 }
@@ -226,6 +231,7 @@ pub(super) fn shard_sets_to_wire(sets: &ShardSets) -> Option<v1::CatalogShardSet
     (sets.allocated_shard_count > 0).then(|| v1::CatalogShardSets {
         sets: sets.rows.values().map(|set| shard_set_to_wire(set)).collect(),
         allocated_shards: sets.allocated_shard_count.into(),
+        tenant_moves: sets.tenant_moves.to_wire(),
         default_shards: sets.default_shards.map(shard_range_to_wire),
     })
 }
@@ -236,6 +242,7 @@ pub(super) fn shard_sets_from_wire(wire: Option<v1::CatalogShardSets>) -> Result
     Ok(ShardSets {
         rows: wire.sets.into_iter().map(entry).collect::<Result<_, _>>()?,
         allocated_shard_count: field_to_u16("allocated shards", wire.allocated_shards)?,
+        tenant_moves: Arc::new(TenantMoves::from_wire(wire.tenant_moves.unwrap_or_default())?),
         default_shards: wire.default_shards.map(shard_range_from_wire).transpose()?,
     })
 }

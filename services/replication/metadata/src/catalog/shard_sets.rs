@@ -134,15 +134,16 @@ impl Catalog {
 
     /// Returns the shard in which `origin` stores the state of a group, queue or transaction.
     pub fn shard_of_group(&self, origin: Origin, tenant: TenantId, name: &str) -> Option<ShardId> {
-        let range = self.shard_range(origin, self.tenant(tenant).and_then(|row| row.shard_set_shards))?;
+        let range = self.shard_range(origin, self.group_state_set(origin, tenant))?;
         Some(ShardId { origin, no: range.shard_of_group(tenant, name) })
     }
 
     /// Returns all shards in which the incarnations of `region` store the state of a tenant's groups.
     pub fn group_state_shards(&self, region: RegionId, tenant: TenantId) -> Vec<ShardId> {
-        let shards = self.tenant(tenant).and_then(|row| row.shard_set_shards);
         let origins = self.region(region).into_iter().flat_map(|region| region.origins());
-        let ranges = origins.filter_map(|origin| Some((origin, self.shard_range(origin, shards)?)));
+        let ranges = origins.filter_map(|origin| {
+            Some((origin, self.shard_range(origin, self.group_state_set(origin, tenant))?))
+        });
         ranges.flat_map(|(origin, range)| range.iter().map(move |no| ShardId { origin, no })).collect()
     }
 
@@ -249,7 +250,7 @@ impl Catalog {
     /// Returns the shards in which `origin` stores the streams, groups and transactions of a tenant's failover domain.
     pub fn shards_of_domain(&self, tenant: TenantId, origin: Origin) -> BTreeSet<ShardId> {
         let mut sets: Vec<_> = self.covered_streams(tenant).map(|row| row.shard_set_shards).collect();
-        sets.extend(self.tenant(tenant).map(|row| row.shard_set_shards));
+        sets.extend(self.tenant(tenant).map(|_| self.group_state_set(origin, tenant)));
         sets.dedup();
         let ranges = sets.into_iter().filter_map(|set| self.shard_range(origin, set));
         ranges.flat_map(ShardRange::iter).map(|no| ShardId { origin, no }).collect()

@@ -32,6 +32,8 @@ mod schema_registry;
 mod shard_sets;
 #[path = "stream_restores_tests.rs"]
 mod stream_restores_tests;
+#[path = "tenant_move_tests.rs"]
+mod tenant_move_tests;
 #[path = "tiers_tests.rs"]
 mod tiers_tests;
 

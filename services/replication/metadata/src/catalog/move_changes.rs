@@ -108,7 +108,7 @@ pub fn check_may_switch(catalog: &Catalog, row: &StreamRow, now: Timestamp) -> R
         let is_involved = memberships.iter().flatten().any(|membership| membership.may_store_events());
         let is_changing = region.state != RegionState::Active
             || region.pending_restore.is_some()
-            || memberships.contains(&Some(ShardSetMembership::Draining))
+            || memberships[0] == Some(ShardSetMembership::Draining)
             || is_tier_erasing(catalog, row.id, region.id);
         if is_involved && is_changing {
             return Err(move_error(

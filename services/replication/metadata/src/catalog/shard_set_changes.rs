@@ -162,9 +162,35 @@ pub fn check_shard_set_keeps_history(
     set: &ShardSetRow,
     now: Timestamp,
 ) -> Result<(), CatalogError> {
+    if let Some(stream) = stream_leaving_with_tenant(catalog, set) {
+        return Err(shard_set_error(format!(
+            "stream {} is still moving out of the tenant's former regions; wait for that move",
+            stream.name
+        )));
+    }
     let regions = active_regions_of_shard_set(catalog, set);
     let mut streams = catalog.streams().filter(|stream| stream.shard_set_shards == Some(set.shards));
     streams.try_for_each(|stream| check_stream_keeps_home_and_history(catalog, stream, &regions, now))
+}
+
+/// Returns a stream that a region still stores outside the tenant's set, although it is leaving that set. The region must
+/// keep the tenant's transaction coordinator until the stream has left, and must not be reported as erased.
+fn stream_leaving_with_tenant<'a>(catalog: &'a Catalog, set: &ShardSetRow) -> Option<&'a Arc<StreamRow>> {
+    let ShardSetOwner::Tenant(tenant) = set.owner else { return None };
+    let is_leaving = |region: RegionId| set.membership(region) == Some(ShardSetMembership::Draining);
+    let moving = catalog.moves.iter().filter_map(|pending| catalog.stream(pending.stream)).filter(|row| {
+        row.first_shard() != set.id()
+            && catalog
+                .regions()
+                .any(|region| is_leaving(region.id) && catalog.may_store_shard(region.id, row.first_shard()))
+    });
+    let erasing = catalog
+        .moves
+        .cleanups()
+        .filter(|cleanup| cleanup.excluded_regions.iter().any(|id| is_leaving(RegionId(*id as u16))));
+    moving
+        .chain(erasing.filter_map(|cleanup| catalog.stream(StreamId(cleanup.stream_id))))
+        .find(|row| row.tenant == tenant)
 }
 
 fn store_shard_set(catalog: &mut Catalog, set: ShardSetRow) {
@@ -475,7 +501,9 @@ pub(super) fn finish_shard_set_draining(
     let Some(mut row) = catalog.shard_set(set).filter(is_current).map(|row| ShardSetRow::clone(row)) else {
         return false;
     };
-    if !catalog.active_regions().any(|other| row.membership(other.id) == Some(ShardSetMembership::Active)) {
+    if !catalog.active_regions().any(|other| row.membership(other.id) == Some(ShardSetMembership::Active))
+        || stream_leaving_with_tenant(catalog, &row).is_some()
+    {
         return false;
     }
     row.regions.get_or_insert_default().insert(region, ShardSetMembership::Erasing);

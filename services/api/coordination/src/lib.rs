@@ -21,5 +21,6 @@ pub mod queue;
 pub mod queue_settings;
 pub mod stored;
 pub mod subscription;
+pub mod tenant_move;
 pub mod transactions;
 pub mod unencrypted;

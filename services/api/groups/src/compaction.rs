@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_coordination::compaction::CompactionPlan;
+use meridian_coordination::tenant_move::row_owner;
 use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
-use meridian_types::ShardId;
+use meridian_types::{ShardId, TenantId};
 use meridian_wire::ApiError;
 use tokio::time::MissedTickBehavior;
 
@@ -34,14 +35,27 @@ pub async fn run_group_compaction(manager: GroupManager) {
             if shard.id.origin != local_origin || shard.progress().leader_epoch.is_none() {
                 continue;
             }
-            if let Err(error) = Box::pin(compact_group_rows(&manager, shard.id)).await {
+            if let Err(error) = Box::pin(compact_group_rows(&manager, shard.id, None)).await {
                 tracing::debug!(shard = %shard.id, %error, "failed to remove the stored state of deleted groups; will retry");
             }
         }
     }
 }
 
-async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
+/// Compacts a shard's rows if that is worthwhile, or if the rows of `moved_tenant` must be removed.
+pub(crate) async fn compact_group_rows(
+    manager: &GroupManager,
+    shard: ShardId,
+    moved_tenant: Option<TenantId>,
+) -> Result<(), ApiError> {
+    // An incomplete copy has rows that look obsolete, and is purged by the next attempt.
+    if manager.catalog().state().active_tenant_move().is_some_and(|pending| pending.target.contains(shard.no))
+    {
+        return Ok(());
+    }
+    let _guard = manager.row_compaction_lock().lock().await;
+    let has_moved =
+        |row: &StateRow| row_owner(&row.key).is_some_and(|(tenant, _)| Some(tenant) == moved_tenant);
     let LeaderLocation::Local(leader) = manager.region().leader_location(shard) else {
         return Err(not_leader_error());
     };
@@ -56,7 +70,7 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
         wait_until_commits_applied(&leader).await?;
     }
     let compaction_plan = plan_compaction(manager, shard).await?;
-    if !compaction_plan.should_compact() {
+    if moved_tenant.is_none() && !compaction_plan.should_compact() {
         return Ok(());
     }
     let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
@@ -68,7 +82,11 @@ async fn compact_group_rows(manager: &GroupManager, shard: ShardId) -> Result<()
         wait_until_commits_applied(&leader).await?;
         let rows = read_row_page(manager, shard, after_key).await?;
         after_key = next_page_key(&rows);
-        let rows: Vec<StateRow> = rows.into_iter().filter_map(|row| compaction_plan.rewrite(row)).collect();
+        let rows: Vec<StateRow> = rows
+            .into_iter()
+            .filter(|row| !has_moved(row))
+            .filter_map(|row| compaction_plan.rewrite(row))
+            .collect();
         writer.wait_committed(rewrite.enqueue(rows)).await.map_err(commit_error_to_api)?;
         if after_key.is_none() {
             break;

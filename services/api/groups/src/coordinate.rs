@@ -55,6 +55,7 @@ use crate::manager::GroupManager;
 use crate::queue::load::load_queue_from_log;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
 use crate::runtime::row_writer::{CommitError, WriteTicket};
+use crate::tenant_move::fence::check_serves_group;
 
 /// The maximum duration of a long poll for a global group. It is short because the coordinator checks the group's
 /// status in other regions only between polls.
@@ -146,6 +147,9 @@ impl GroupManager {
             return Err(not_leader_error());
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
+        if !matches!(request.ask, Some(Ask::ContentKey(_))) {
+            check_serves_group(self, &coordinator, id.tenant, &id.name).await?;
+        }
         // The answer is used only within this term of the domain, so it need not survive a cut.
         let is_term_query = domain_term.is_some()
             && matches!(&request.ask, Some(Ask::JournalledCommit(commit)) if commit.positions.is_empty());

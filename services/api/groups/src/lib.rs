@@ -30,6 +30,7 @@ pub mod routing;
 pub mod runtime;
 mod share_groups;
 pub mod stats;
+pub mod tenant_move;
 pub mod transaction_log;
 pub mod transactions;
 

@@ -24,6 +24,7 @@ type LagScanProgress = Mutex<BTreeMap<(Lane, Offset), Offset>>;
 
 struct GroupManagerState {
     coordinators: Coordinators,
+    row_compaction_lock: tokio::sync::Mutex<()>,
     home_node_selector: HomeNodeSelector,
     catch_up_estimator: CatchUpEstimator,
     lag_scan_progress: LagScanProgress,
@@ -43,7 +44,13 @@ impl GroupManager {
     pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
         let latest_hlcs = LatestHlcReader::new(gateway.shard_host().clone(), gateway.catalog().clone());
         let state = GroupManagerState {
-            coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
+            coordinators: Coordinators::new(
+                gateway.catalog().clone(),
+                gateway.shared_clock(),
+                latest_hlcs,
+                max_bytes,
+            ),
+            row_compaction_lock: tokio::sync::Mutex::default(),
             home_node_selector: HomeNodeSelector::default(),
             catch_up_estimator: CatchUpEstimator::default(),
             lag_scan_progress: LagScanProgress::default(),
@@ -88,6 +95,11 @@ impl GroupManager {
 
     pub fn coordinators(&self) -> &Coordinators {
         &self.state.coordinators
+    }
+
+    /// Held while a shard's rows are rewritten and purged.
+    pub(crate) fn row_compaction_lock(&self) -> &tokio::sync::Mutex<()> {
+        &self.state.row_compaction_lock
     }
 
     pub(crate) fn home_node_selector(&self) -> &HomeNodeSelector {

@@ -70,7 +70,9 @@ pub async fn list_active_groups(
     let scanned = try_join_all(scans).await?;
     let mut groups: BTreeMap<GroupId, Vec<GroupRecord>> = BTreeMap::new();
     for (id, record) in scanned.into_iter().flatten() {
-        groups.entry(id).or_default().push(record);
+        if !catalog.has_unused_copy(record.shard, id.tenant, &id.name) {
+            groups.entry(id).or_default().push(record);
+        }
     }
     groups.retain(|id, _| catalog.domain_of(id.stream).is_none());
     let active_groups = groups.into_iter().filter_map(|(id, records)| {

@@ -53,6 +53,7 @@ pub async fn list_stored_groups(
     let scans: Vec<_> =
         shards.into_iter().map(|shard| scan_groups(manager, all_groups_key_prefix(), shard)).collect();
     let mut records: Vec<(GroupId, GroupRecord)> = try_join_all(scans).await?.into_iter().flatten().collect();
+    records.retain(|(id, record)| !catalog.has_unused_copy(record.shard, id.tenant, &id.name));
     records.sort_by_key(|(_, record)| record.precedence());
     let mut groups: BTreeMap<GroupId, v1::StoredGroup> = BTreeMap::new();
     groups.extend(records.into_iter().map(|(id, record)| (id, record.stored_group)));
@@ -206,7 +207,9 @@ pub async fn list_unfinished_transactions(
                 let stored = v1::StoredTransaction::decode(&row.value[..]).ok()?;
                 let is_unfinished =
                     matches!(stored.state(), State::Open | State::Committing | State::Aborting);
-                is_unfinished.then_some((TenantId(tenant), stored))
+                let is_current =
+                    !catalog.has_unused_copy(shard, TenantId(tenant), TRANSACTION_COORDINATOR_GROUP_NAME);
+                (is_unfinished && is_current).then_some((TenantId(tenant), stored))
             }));
             let Some(last_row) = rows.get(TRANSACTION_ROWS_PER_PAGE - 1) else { break };
             query.after_key = Some(last_row.key.to_vec());

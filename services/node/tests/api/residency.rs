@@ -540,3 +540,34 @@ async fn new_content_key_reaches_the_other_regions_without_mirroring() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_restriction_of_a_tenant_moves_its_groups_queues_and_open_transactions() {
+    let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
+    let clients: Vec<Client> = nodes.iter().map(client).collect();
+    let (us, eu) = (clients[0].admin(), clients[1].admin());
+    create_orders(&clients, stored_in(&[])).await;
+    let lane = Box::pin(fail_first_job_and_commit(&nodes[1], "orders")).await;
+    eu.create_group("orders", "processor", StartFrom::Start, None).await.unwrap();
+    let producer = Producer::init(&nodes[1], "writer").await;
+    producer.add_offsets().await;
+    producer.send_offset_with_metadata("orders", 1, "pending").await;
+
+    eu.set_tenant_regions("default", &names(&["eu"])).await.unwrap();
+    wait_until_left(&eu, "us").await;
+    producer.end(true).await.unwrap();
+    wait_until("the transaction's offset is committed", async || {
+        let group = eu.get_group("orders", "processor").await;
+        group.is_ok_and(|group| group.committed.iter().any(|position| position.note == "pending"))
+    })
+    .await;
+    wait_until("us has left the tenant", async || {
+        us.list_groups(None).await.is_err_and(|error| error.allowed_regions().is_some())
+    })
+    .await;
+
+    nodes[1].request_stop();
+    nodes[1].wait_stopped().await;
+    nodes[1].restart().await;
+    Box::pin(wait_for_texts(&nodes[1], lane)).await;
+}

@@ -26,7 +26,7 @@ const RESUME_QUEUES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Resumes the queues of each shard that this node starts to lead. Never returns.
 pub async fn run_queue_resumer(manager: GroupManager) {
-    let mut resumed_epochs: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
+    let mut resumed_epochs: BTreeMap<ShardId, (LeaderEpoch, u64)> = BTreeMap::new();
     let mut domain_resumer = DomainResumer::default();
     let mut ticker = tokio::time::interval(LEADERSHIP_POLL_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -39,16 +39,18 @@ pub async fn run_queue_resumer(manager: GroupManager) {
             }
         }
         let local_origin = manager.shard_host().local_origin();
+        let generation = manager.catalog().state().coordinator_generation();
         for shard in manager.shard_host().all_shards() {
             let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == local_origin);
-            let Some(epoch) = leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch))
+            let Some(epoch) =
+                leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(&(*epoch, generation)))
             else {
                 continue;
             };
             let resume_future = Box::pin(resume_queues(&manager, shard.id));
             match tokio::time::timeout(RESUME_QUEUES_TIMEOUT, resume_future).await {
                 Ok(Ok(())) => {
-                    resumed_epochs.insert(shard.id, epoch);
+                    resumed_epochs.insert(shard.id, (epoch, generation));
                 }
                 // Only log the failure, because the next tick retries.
                 Ok(Err(error)) => {
@@ -88,7 +90,10 @@ async fn resume_queues(manager: &GroupManager, shard: ShardId) -> Result<(), Api
     for row in manager.scan_state_rows(all_groups_key_prefix(), shard).await? {
         let is_queue = decode_group(&row.value).is_some_and(|group| !group.deleted && group.queue.is_some());
         let Some(id) = GroupId::from_group_key(&row.key).filter(|_| is_queue) else { continue };
-        if manager.shard_of_group(&id) != shard || is_covered(manager, &id) {
+        if manager.shard_of_group(&id) != shard
+            || is_covered(manager, &id)
+            || !manager.catalog().state().may_coordinate(shard, id.tenant, &id.name)
+        {
             continue;
         }
         let request = build_coordinator_request(&id, Ask::Get(v1::GetGroupRequest::default()));

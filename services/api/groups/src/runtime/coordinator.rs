@@ -1,6 +1,6 @@
 //! Holds the groups and work queues of the shards that this node leads, each behind its own lock.
 //!
-//! A coordinator never outlives its leader epoch, and stops after a log write fails.
+//! A coordinator never outlives its leader epoch or its generation, and stops after a log write fails.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicUsize;
@@ -12,6 +12,7 @@ use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::TransactionTable;
+use meridian_metadata::CatalogHandle;
 use meridian_shard::ShardHandle;
 use meridian_types::{Clock, LeaderEpoch, RegionId, Seq, ShardId, StreamId};
 use parking_lot::{Mutex, MutexGuard};
@@ -169,6 +170,10 @@ impl GroupCell {
 pub struct Coordinator {
     pub shard_leader: ShardHandle,
     pub epoch: LeaderEpoch,
+    /// The catalog's coordinator generation when this coordinator started.
+    pub generation: u64,
+    /// The generation in the shard's tenant move fence, loaded on first use.
+    pub inherited_generation: OnceCell<u64>,
     pub row_writer: RowWriter,
     /// The memory budget for groups and queues, shared by all coordinators on this node.
     pub memory_budget: Arc<GroupMemoryBudget>,
@@ -349,6 +354,7 @@ fn remove_cell(cells: &mut HashMap<GroupId, Arc<GroupCell>>, id: &GroupId, cell:
 
 /// The coordinators of all shards that this node leads.
 pub struct Coordinators {
+    catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
     memory_budget: Arc<GroupMemoryBudget>,
     latest_hlc_reader: Arc<LatestHlcReader>,
@@ -357,9 +363,20 @@ pub struct Coordinators {
 
 impl Coordinators {
     /// Creates an empty set of coordinators. `memory_bytes` is the approximate memory limit for all groups and queues.
-    pub fn new(clock: Arc<dyn Clock>, latest_hlcs: LatestHlcReader, memory_bytes: u64) -> Self {
+    pub fn new(
+        catalog: CatalogHandle,
+        clock: Arc<dyn Clock>,
+        latest_hlcs: LatestHlcReader,
+        memory_bytes: u64,
+    ) -> Self {
         let memory_budget = GroupMemoryBudget::new(memory_bytes);
-        Self { clock, memory_budget, latest_hlc_reader: Arc::new(latest_hlcs), by_shard: Arc::default() }
+        Self {
+            catalog,
+            clock,
+            memory_budget,
+            latest_hlc_reader: Arc::new(latest_hlcs),
+            by_shard: Arc::default(),
+        }
     }
 
     /// Returns the live coordinators of all shards with groups in memory.
@@ -369,14 +386,20 @@ impl Coordinators {
         coordinators
     }
 
-    /// Returns the shard's coordinator, or `None` if this node does not lead the shard.
+    /// Returns the shard's coordinator, or `None` if this node does not lead the shard, or the coordinator of an
+    /// earlier generation is still stopping.
     pub fn for_shard(&self, leader: &ShardHandle) -> Option<Arc<Coordinator>> {
         let epoch = leader.progress().leader_epoch?;
         let mut coordinators_by_shard = self.by_shard.lock();
+        let generation = self.catalog.state().coordinator_generation();
         if let Some(existing) = coordinators_by_shard
             .get(&leader.id)
             .filter(|existing| existing.epoch == epoch && !existing.is_deposed_or_failed())
         {
+            if existing.generation != generation {
+                existing.row_writer.close();
+                return None;
+            }
             return Some(existing.clone());
         }
         let memory_budget = self.memory_budget.clone();
@@ -384,6 +407,8 @@ impl Coordinators {
         let coordinator = Arc::new(Coordinator {
             shard_leader: leader.clone(),
             epoch,
+            generation,
+            inherited_generation: OnceCell::new(),
             row_writer,
             memory_budget,
             latest_hlc_reader: self.latest_hlc_reader.clone(),

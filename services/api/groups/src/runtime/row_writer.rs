@@ -55,6 +55,7 @@ struct PendingRows {
     keys_changed_during_rewrite: Option<BTreeSet<Bytes>>,
     /// Memory used by the rows that are being written.
     in_flight_bytes: usize,
+    is_closed: bool,
     memory_reservation: Option<MemoryReservation>,
 }
 
@@ -67,6 +68,7 @@ impl PendingRows {
             backlog: StateRowBacklog::new(TARGET_FRAME_BYTES),
             keys_changed_during_rewrite: None,
             in_flight_bytes: 0,
+            is_closed: false,
             memory_reservation,
         }
     }
@@ -167,6 +169,12 @@ impl RowWriter {
         RowRewrite { writer: self, write_ticket_at_start: pending.last_write_ticket }
     }
 
+    /// Makes the writer fail once the frames in flight are committed. The other queued rows are never written.
+    pub fn close(&self) {
+        self.pending_rows.lock().is_closed = true;
+        self.wake_writer_task();
+    }
+
     fn wake_writer_task(&self) {
         // Ignore errors. If the channel is full, the pending wakeup makes the writer task write these rows too. If the
         // task has exited, callers that wait for the commit are notified of the failure.
@@ -247,6 +255,10 @@ async fn run_row_writer(
     progress_tx: watch::Sender<CommitProgress>,
 ) {
     while wake_rx.recv().await.is_some() {
+        if pending.lock().is_closed {
+            progress_tx.send_replace(CommitProgress::Failed);
+            return;
+        }
         let (last_ticket, frames) = pending.lock().take_frames();
         for payload in frames.into_iter().map(|rows| StateRow::encode_all(&rows)) {
             // This node may have lost and regained the shard. State from the old epoch must not overwrite newer rows.

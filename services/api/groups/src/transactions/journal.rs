@@ -7,7 +7,9 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use meridian_coordination::commit_journal::{PendingCommit, Verdict, written_parts};
 use meridian_coordination::stored::GroupId;
-use meridian_coordination::transactions::{TransactionKey, TransactionTable, positions_to_part};
+use meridian_coordination::transactions::{
+    TRANSACTION_COORDINATOR_GROUP_NAME, TransactionKey, TransactionTable, positions_to_part,
+};
 use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_metadata::catalog::{
@@ -28,6 +30,7 @@ use crate::group_service::unexpected_response_error;
 use crate::manager::GroupManager;
 use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::Coordinator;
+use crate::tenant_move::fence::check_serves_group;
 
 /// The error detail that names the region to which a group has moved.
 pub(crate) const MOVED_TO_KEY: &str = "moved_to";
@@ -84,6 +87,12 @@ pub async fn have_shared_commits_settled(
     target: RegionId,
 ) -> bool {
     let Some(coordinator) = manager.coordinators().for_shard(leader) else { return false };
+    if check_serves_group(manager, &coordinator, stream.tenant, TRANSACTION_COORDINATOR_GROUP_NAME)
+        .await
+        .is_err()
+    {
+        return false;
+    }
     let Ok(table) = manager.load_transactions(&coordinator).await else { return false };
     let catalog = manager.catalog().state();
     // The move must not depend on one particular third region. Later records may depend on such a record.

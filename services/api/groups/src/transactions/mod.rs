@@ -20,6 +20,7 @@ use std::time::Duration;
 use meridian_coordination::commit_journal::JOURNAL_KEY_PREFIX;
 use meridian_coordination::group::CurrentTime;
 use meridian_coordination::stored::GroupId;
+use meridian_coordination::tenant_move::row_owner;
 use meridian_coordination::transactions::adoption::{CompletionStage, MAX_TRANSACTION_LANES_PER_DOMAIN};
 use meridian_coordination::transactions::{TRANSACTION_KEY_PREFIX, TransactionTable};
 use meridian_metadata::catalog::{Catalog, FeatureLevel};
@@ -48,6 +49,7 @@ use crate::content_keys::encrypt_notes;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::row_writer::WriteTicket;
+use crate::tenant_move::fence::catalog_of_coordinator;
 
 /// Maximum time that a response waits for a transaction to complete in all lanes and groups. Waiting lets the producer
 /// read its own events and start the next transaction as soon as the response arrives.
@@ -328,10 +330,16 @@ impl GroupManager {
     ) -> Result<&'a Mutex<TransactionTable>, ApiError> {
         let load_from_log = || async {
             wait_until_commits_applied(&coordinator.shard_leader).await?;
+            let (catalog, shard) =
+                (catalog_of_coordinator(self, coordinator).await?, coordinator.shard_leader.id);
             let (mut transactions, now) = (TransactionTable::default(), self.now());
             for prefix in [TRANSACTION_KEY_PREFIX, JOURNAL_KEY_PREFIX] {
                 for row in self.scan_state_rows(prefix.to_vec(), coordinator.shard_leader.id).await? {
-                    transactions.restore_row(&row, now);
+                    if row_owner(&row.key)
+                        .is_none_or(|(tenant, name)| catalog.may_coordinate(shard, tenant, name))
+                    {
+                        transactions.restore_row(&row, now);
+                    }
                 }
             }
             let prefix = vec![BarrierRowKind::MoveFence as u8];

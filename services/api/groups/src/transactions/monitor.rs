@@ -23,6 +23,7 @@ use super::journal::{
 use super::markers::write_missing_markers;
 use super::role::Role;
 use crate::manager::GroupManager;
+use crate::tenant_move::fence::check_serves_group;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::state_rows::StateRowQuery;
 
@@ -52,7 +53,8 @@ async fn watch_domains(manager: &GroupManager) {
                 && running.insert(tenant)
             {
                 steps.push(async move {
-                    if let Err(error) = Box::pin(follow_domain(manager, &coordinator, tenant)).await {
+                    if check_serves_group(manager, &coordinator, tenant, TRANSACTION_COORDINATOR_GROUP_NAME).await.is_ok()
+                        && let Err(error) = Box::pin(follow_domain(manager, &coordinator, tenant)).await {
                         tracing::debug!(%tenant, %error, "failed to update a failover domain's transactions; will retry");
                     }
                     tenant
@@ -160,20 +162,21 @@ impl GroupManager {
     async fn watch_transaction_timeouts(&self) {
         let mut ticker = interval(POLL_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut resumed_epochs: BTreeMap<ShardId, LeaderEpoch> = BTreeMap::new();
+        let mut resumed_epochs: BTreeMap<ShardId, (LeaderEpoch, u64)> = BTreeMap::new();
         loop {
             ticker.tick().await;
             if !self.gateway().transactions_enabled() {
                 continue;
             }
             let local_origin = self.shard_host().local_origin();
+            let generation = self.catalog().state().coordinator_generation();
             for shard in
                 self.shard_host().all_shards().into_iter().filter(|shard| shard.id.origin == local_origin)
             {
                 let Some(epoch) = shard
                     .progress()
                     .leader_epoch
-                    .filter(|epoch| resumed_epochs.get(&shard.id) != Some(epoch))
+                    .filter(|epoch| resumed_epochs.get(&shard.id) != Some(&(*epoch, generation)))
                 else {
                     continue;
                 };
@@ -182,7 +185,7 @@ impl GroupManager {
                 if let Ok(Ok(())) =
                     tokio::time::timeout(POLL_INTERVAL * 4, self.resume_transactions(&shard)).await
                 {
-                    resumed_epochs.insert(shard.id, epoch);
+                    resumed_epochs.insert(shard.id, (epoch, generation));
                 }
             }
             for coordinator in self.coordinators().all() {

@@ -119,12 +119,13 @@ fn busy_stream_is_moved_restricted_converted_and_stored_again() {
         publishers.iter_mut().for_each(|publisher| _ = publisher.wait_for_ack(&runtime));
     };
 
-    // A move waits for a region that is down, excludes a second change, and can be cancelled.
+    // A move waits for a region that is down, excludes a second move, and can be cancelled.
     cluster.kill_with_sigkill("ap");
     change(&cluster, "stream move secret --shards 2 --yes");
     let stream: Value = run_at(&cluster, "us", "stream show secret --json").assert_success().json();
     assert_eq!(stream["move"]["state"], "copying", "{stream}");
-    let _ = run_at(&cluster, "us", "stream update secret --regions us,eu --yes").assert_failed_with(&["mov"]);
+    let _ = run_at(&cluster, "us", "stream move secret --shards 3 --yes")
+        .assert_failed_with(&["another move is in progress"]);
     change(&cluster, "stream move secret --cancel --yes");
     cluster.start_node("ap");
     change(&cluster, "stream move secret --cancel --wait --yes");

@@ -36,7 +36,7 @@ pub enum Command {
     /// progress. Balancing then leaves the shard's replicas in place, until `balance unpin`. Safe to repeat.
     #[command(visible_alias = "reassign")]
     Move(MoveReplicaArgs),
-    /// Spread new streams over more shards, in every region. Existing streams keep their shards. Safe to repeat.
+    /// Spread new streams over more shards, in every region. For an existing stream, use `stream move --shards auto`. Safe to repeat.
     Grow(meridian_topology::shard_count::Args),
     /// Restore the shards that have lost a majority of their replicas, or whose replicas are damaged. The region's other
     /// shards keep running. Safe to repeat.

@@ -230,12 +230,7 @@ pub async fn run(command: Command) -> CommandOutcome {
             if let Some(message) = regions::blocked_erasure_message(&stream.regions) {
                 eprintln!("meridian: warning: {message}");
             }
-            let mut shard_move = None;
-            if let Some(current) = &stream.shard_move {
-                let progress = Box::pin(admin.get_stream_move(&args.stream)).await.unwrap_or_default();
-                shard_move = Some(shard_move::MoveRow::new(current, &progress.regions));
-            }
-            print_stream(&StreamRow { shard_move, ..StreamRow::from(stream) }, args.json)
+            print_stream(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list_streams(args).await,
         Command::Update(args) => Box::pin(update_stream(args)).await,
@@ -457,6 +452,12 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
     let mut stream = update.await?;
     if args.wait {
         Box::pin(shard_move::wait_until_moved(&admin, &args.stream, stream)).await?;
+        for follower in admin.list_streams().await? {
+            if follower.settings.as_ref().is_some_and(|settings| settings.dead_letters_of == args.stream) {
+                let name = follower.name.clone().unwrap_or_default().stream;
+                Box::pin(shard_move::wait_until_moved(&admin, &name, follower)).await?;
+            }
+        }
         let current_regions = || admin.get_stream(&args.stream).map_ok(|stream| stream.regions);
         regions::wait_until_copies_erased(current_regions).await?;
         stream = admin.get_stream(&args.stream).await?;

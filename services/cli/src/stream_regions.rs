@@ -95,8 +95,10 @@ pub fn describe_remaining_dead_letter_streams(
     let name_of = |stream: &Stream| stream.name.clone().unwrap_or_default().stream;
     let prefix = format!("{}.", name_of(source));
     let mut remaining = Vec::new();
-    // Skip streams that share the shards of `source`, because a region erases them together with `source`.
-    for stream in streams.iter().filter(|stream| stream.shards != source.shards) {
+    // Skip streams that share the shards of `source` after any moves, because a region erases them with `source`.
+    let shards_of =
+        |stream: &Stream| stream.shard_move.as_ref().map_or(stream.shards, |current| current.target);
+    for stream in streams.iter().filter(|stream| shards_of(stream) != shards_of(source)) {
         let name = name_of(stream);
         let queue = name.strip_prefix(prefix.as_str()).and_then(|rest| rest.strip_suffix(".dead"));
         if names.contains(&name) || queue.is_some_and(|queue| !queue.contains('.')) {

@@ -10,6 +10,7 @@ pub mod consequences;
 mod digest_stream;
 mod gap_holders;
 pub mod homes;
+mod move_messages;
 pub mod operate;
 pub mod read_server;
 pub mod stream_message;

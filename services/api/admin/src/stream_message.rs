@@ -11,6 +11,7 @@ use meridian_types::{RegionId, ShardRange};
 use meridian_wire::v1;
 use meridian_wire::v1::log_compaction_status::State as CompactionState;
 
+use crate::move_messages::{move_status, shards_to_wire, stream_regions};
 use crate::tiering_messages::tiering_status;
 
 const MAX_LISTED_HOME_SEGMENTS: usize = 10;
@@ -48,10 +49,9 @@ pub fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -> v1::S
         compaction: compaction_status(catalog, row),
         tiering: tiering_status(catalog, row),
         has_contract: catalog.schemas().tenant(row.tenant).contract(row.id).is_some(),
-        shards: row
-            .shard_set_shards
-            .map(|shards| v1::ShardRange { first: shards.first.into(), count: shards.count.into() }),
-        regions: regions_to_wire(catalog, row.shard_set_shards),
+        shards: row.shard_set_shards.map(shards_to_wire),
+        regions: stream_regions(catalog, row),
+        shard_move: move_status(catalog, row),
         home: catalog.homes().home_of_any_stream(row.id).map(|home| home_status(catalog, row, home)),
     }
 }
@@ -129,12 +129,12 @@ fn home_status(catalog: &Catalog, row: &StreamRow, home: &StreamHome) -> v1::Hom
     }
 }
 
-/// Returns the stream from which `row` inherits its regions and priority: the first stream in its shard set, unless
-/// that is `row` itself.
+/// Returns the stream from which `row` inherits its regions and priority, unless there is nothing to inherit yet.
 fn stream_to_inherit_regions_from<'a>(catalog: &'a Catalog, row: &StreamRow) -> Option<&'a StreamRow> {
-    let ShardSetOwner::Streams(ids) = &catalog.shard_set_of(row)?.owner else { return None };
-    let first = ids.iter().find_map(|id| catalog.stream(*id))?;
-    (first.id != row.id).then_some(&**first)
+    let source = catalog.dead_letter_source(row)?;
+    let has_own_set =
+        catalog.shard_set_of(source).is_some_and(|set| matches!(set.owner, ShardSetOwner::Streams(_)));
+    (has_own_set || source.settings.needs_own_shards()).then_some(&**source)
 }
 
 /// Lists the regions that store a stream's or tenant's shards, with the state of each. Empty if the shards are not

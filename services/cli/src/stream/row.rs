@@ -88,7 +88,7 @@ impl From<Stream> for StreamRow {
             region_states: regions::region_states(&stream.regions),
             priority: priority_name(&settings),
             home,
-            shard_move: stream.shard_move.map(|current| MoveRow::new(&current, &[])),
+            shard_move: stream.shard_move.as_ref().map(MoveRow::new),
             is_restoring: stream.restoring,
             restored_from: stream
                 .restored_from

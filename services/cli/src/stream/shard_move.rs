@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args};
 use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::Admin;
 use meridian_sdk::v1::stream_move::State;
-use meridian_sdk::v1::{RegionMoveProgress, Stream, StreamMove};
+use meridian_sdk::v1::{Stream, StreamMove};
 use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, regions, suggest};
@@ -82,7 +82,7 @@ async fn move_to_shards(args: &MoveStreamArgs) -> Result<Stream, CommandFailure>
     match (args.change.json, args.cancel) {
         (true, _) => {}
         (_, true) if response.changed => eprintln!("cancelled the move of stream {name}"),
-        (_, true) => eprintln!("stream {name} has no move to cancel"),
+        (_, true) => eprintln!("stream {name} has no move to cancel, or has already switched"),
         _ if stream.shard_move.is_some() => eprintln!("stream {name} is moving to other shards"),
         _ => eprintln!("stream {name} already has these shards"),
     }
@@ -103,20 +103,19 @@ pub async fn wait_until_moved(
         if let Some(message) = regions::blocked_erasure_message(&stream.regions) {
             return Err(failure(message));
         }
-        match stream.shard_move.as_ref().filter(|current| current.generation == awaited.generation) {
+        match stream.shard_move.as_ref().filter(|current| current.target == awaited.target) {
             // The node has not applied the request yet.
             None if stream.id == requested.id && stream.version < requested.version => {}
-            None if awaited.state() == State::CleaningUp || stream.shards == awaited.target => {
+            None if stream.shards == awaited.target => {
                 return Ok(stream);
             }
             None => {
                 return Err(failure(format!(
-                    "the move of stream {name} was cancelled; see `meridian stream show`"
+                    "the move of stream {name} was cancelled or replaced; see `meridian stream show`"
                 )));
             }
             Some(current) if Instant::now() >= next_report => {
-                let progress = Box::pin(admin.get_stream_move(name)).await?.regions;
-                eprintln!("waiting for the move: {}", MoveRow::new(current, &progress).to_text());
+                eprintln!("waiting for the move: {}", MoveRow::new(current).to_text());
                 next_report = Instant::now() + PROGRESS_REPORT_INTERVAL;
             }
             Some(_) => {}
@@ -129,15 +128,14 @@ pub async fn wait_until_moved(
 #[derive(Debug, Serialize)]
 pub struct MoveRow {
     state: &'static str,
-    requested_at_ms: u64,
-    /// By region. Null for a region that did not respond.
-    remaining_offsets: std::collections::BTreeMap<String, Option<u64>>,
+    copied_bytes: u64,
+    total_bytes: u64,
+    waiting_for: Option<String>,
     pending_nodes: Vec<u32>,
-    error: Option<String>,
 }
 
 impl MoveRow {
-    pub fn new(current: &StreamMove, progress: &[RegionMoveProgress]) -> Self {
+    pub fn new(current: &StreamMove) -> Self {
         Self {
             state: match current.state() {
                 State::Queued => "queued",
@@ -146,26 +144,22 @@ impl MoveRow {
                 State::CleaningUp => "cleaning-up",
                 State::Unspecified => "unknown",
             },
-            requested_at_ms: current.requested_at_ms,
-            remaining_offsets: progress
-                .iter()
-                .map(|row| (row.region.clone(), row.remaining_offsets))
-                .collect(),
+            copied_bytes: current.copied_bytes,
+            total_bytes: current.total_bytes,
+            waiting_for: Some(current.waiting_for.clone()).filter(|cause| !cause.is_empty()),
             pending_nodes: current.pending_nodes.clone(),
-            error: Some(current.error.clone()).filter(|error| !error.is_empty()),
         }
     }
 
     pub fn to_text(&self) -> String {
         let mut parts = vec![self.state.to_owned()];
-        parts.extend(self.remaining_offsets.iter().map(|(region, remaining)| match remaining {
-            Some(count) => format!("{region} lacks {}", human::format_event_count(*count)),
-            None => format!("{region} is unreachable"),
-        }));
+        if self.total_bytes > 0 {
+            parts.push([self.copied_bytes, self.total_bytes].map(human::format_bytes).join(" of "));
+        }
         if !self.pending_nodes.is_empty() {
             parts.push(format!("unconfirmed nodes: {}", listed(&self.pending_nodes)));
         }
-        parts.extend(self.error.iter().map(|error| format!("last attempt: {error}")));
+        parts.extend(self.waiting_for.clone());
         parts.join("; ")
     }
 }
@@ -178,16 +172,12 @@ mod tests {
     fn progress_names_what_the_move_waits_for() {
         let current = StreamMove {
             state: State::Copying.into(),
-            error: "a transaction is open".into(),
+            copied_bytes: 1024,
+            total_bytes: 2048,
+            waiting_for: "a transaction is open".into(),
             ..Default::default()
         };
-        let progress = [("eu", Some(1200)), ("us", None)].map(|(region, remaining_offsets)| {
-            RegionMoveProgress { region: region.into(), remaining_offsets }
-        });
-        assert_eq!(
-            MoveRow::new(&current, &progress).to_text(),
-            "copying; eu lacks 1,200 events; us is unreachable; last attempt: a transaction is open"
-        );
+        assert_eq!(MoveRow::new(&current).to_text(), "copying; 1.0 KiB of 2.0 KiB; a transaction is open");
     }
 
     #[test]

@@ -146,6 +146,8 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let _ = owner.call_unary("AccessService/SetSurvival", survival_request).await;
     let move_request = v1::MoveHomeRequest { stream: orders_stream_ref(), ..Default::default() };
     let _ = owner.call_unary("TopologyService/MoveHome", move_request).await;
+    let shards_request = v1::MoveStreamRequest { stream: orders_stream_ref(), ..Default::default() };
+    let _ = owner.call_unary("TopologyService/MoveStream", shards_request).await;
     let convert_request = v1::ConvertStreamRequest { stream: orders_stream_ref(), ..Default::default() };
     let _ = owner.call_unary("TopologyService/ConvertStream", convert_request).await;
     let _ = owner.call_unary("TopologyService/FailOverRegion", v1::FailOverRegionRequest::default()).await;

@@ -75,7 +75,7 @@ impl Admin {
     }
 
     /// Restricts a tenant's streams, dead letters and group state to `regions`, or to all regions if the list is empty.
-    /// A region that is no longer listed erases its copy, and cannot be added again.
+    /// A region that is no longer listed erases its copy.
     ///
     /// # Errors
     /// [`SdkError`], for example if an unrestricted tenant already has streams, or if a node runs an older release.

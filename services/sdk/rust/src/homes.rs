@@ -104,7 +104,7 @@ impl Admin {
     }
 
     /// Starts moving a live stream to `shards` shards or, with 0, to those that a new stream would get. Idempotent.
-    /// [`Admin::get_stream_move`] reports the progress.
+    /// [`v1::Stream::shard_move`] shows the progress.
     ///
     /// # Errors
     /// [`SdkError`], with [`Reason::CatalogRefused`] if the move is not possible now.
@@ -115,7 +115,7 @@ impl Admin {
     /// Cancels a stream's move, and any change of its regions or priority that started it. Idempotent.
     ///
     /// # Errors
-    /// [`SdkError`], with [`Reason::CatalogRefused`] if the stream already uses the new shards.
+    /// [`SdkError`], with [`Reason::CatalogRefused`] if the tenant's regions require the move.
     pub async fn cancel_stream_move(&self, stream: &str) -> Result<v1::MoveStreamResponse, SdkError> {
         self.change_stream_move(stream, 0, true).await
     }
@@ -130,16 +130,6 @@ impl Admin {
             v1::MoveStreamRequest { stream: Some(self.client().stream_ref(stream).await?), shards, cancel };
         call!(self.call_waiting_for_home_moves(HOME_MOVE_TIMEOUT), move_stream, request)
             .map_err(|error| require_release_0_4(error, "move a stream"))
-    }
-
-    /// Returns a stream, with each region's progress if it is moving.
-    ///
-    /// # Errors
-    /// [`SdkError`] if the request fails.
-    pub async fn get_stream_move(&self, stream: &str) -> Result<v1::GetStreamMoveResponse, SdkError> {
-        let request = v1::GetStreamMoveRequest { stream: Some(self.client().stream_ref(stream).await?) };
-        call!(self.call_waiting_for_home_moves(HOME_MOVE_TIMEOUT), get_stream_move, request)
-            .map_err(|error| require_release_0_4(error, "show a stream's move"))
     }
 
     /// Switches the automatic failover of a home stream on or off. An ordered stream always has it.

@@ -166,13 +166,11 @@ fn lock_and_kafka_defaults_are_removed_only_explicitly() {
 }
 
 #[test]
-fn stream_on_shared_shards_keeps_its_regions_and_priority() {
-    let stream_metadata = StreamMetadata { shares_shards: true, ..StreamMetadata::default() };
+fn existing_stream_gets_regions_or_a_priority_in_place() {
     for new in [json!({"regions": ["eu"]}), json!({"priority": "high"})] {
-        let current =
-            ExistingObject { spec: resource(Kind::Stream, json!({})).unwrap().spec, stream_metadata };
-        let error = Change::plan(&resource(Kind::Stream, new).unwrap(), Some(current)).unwrap_err();
-        assert_eq!(error.reason(), "ImmutableField");
+        let calls = plan(Kind::Stream, json!({}), new).unwrap().unwrap().calls;
+        let settings = calls.get::<v1::UpdateStreamRequest>(0).unwrap().settings.unwrap();
+        assert!(meridian_wire::residency::has_regions_or_priority(&settings), "{settings:?}");
     }
 }
 

@@ -151,7 +151,6 @@ impl ObjectReader {
         Ok(Some(ExistingObject {
             stream_metadata: StreamMetadata {
                 version: stream.version,
-                shares_shards: stream.shards.is_none(),
                 fails_over_with_tenant: stream.home.is_some_and(|home| home.fails_over_with_tenant),
             },
             spec: StreamSpec::from_wire(&id.name, stream.settings.unwrap_or_default(), &contract)?.into(),

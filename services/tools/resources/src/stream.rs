@@ -60,7 +60,7 @@ pub struct StreamSpec {
     #[schemars(range(max = 1024))]
     pub min_regions: Option<u32>,
     /// Regions that store the stream. Defaults to all regions of the tenant. A region that is removed from the list
-    /// erases its copy, and cannot be added again. To lift a restriction, write `["*"]`.
+    /// erases its copy. To lift a restriction, write `["*"]`.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
     /// The stream's share of a saturated link between regions. Defaults to `normal`.
@@ -204,8 +204,6 @@ pub enum Enforcement {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamMetadata {
     pub version: u64,
-    /// Whether the stream has no shards of its own.
-    pub shares_shards: bool,
     /// Whether the tenant's `survive` overrides the stream's automatic failover and the scope of its groups.
     pub fails_over_with_tenant: bool,
 }
@@ -355,7 +353,7 @@ impl StreamSpec {
     }
 
     /// Fails for an update that the server would ignore, make at the wrong time, or refuse without a specific reason.
-    fn check_update(&self, current: &Self, metadata: StreamMetadata) -> Result<(), Error> {
+    fn check_update(&self, current: &Self) -> Result<(), Error> {
         let changes_placement = (&self.regions, self.priority) != (&current.regions, current.priority);
         match (&self.home, &current.home) {
             (Some(_), None) if current.dead_letters_of.is_some() => {
@@ -366,9 +364,9 @@ impl StreamSpec {
                              so, or `false` to convert it to a home stream";
                 return Err(Error::UnsupportedChange(fault.to_owned()));
             }
-            _ if changes_placement && (metadata.shares_shards || current.dead_letters_of.is_some()) => {
-                let fault = "cannot change the regions or priority of a stream that was created without them; \
-                             remove spec.regions and spec.priority, or create a new stream";
+            _ if changes_placement && current.dead_letters_of.is_some() => {
+                let fault = "cannot change the regions or priority of a dead-letter stream, which follows its \
+                             source; remove spec.regions and spec.priority";
                 return Err(Error::UnsupportedChange(fault.to_owned()));
             }
             _ => {}
@@ -394,7 +392,7 @@ impl StreamSpec {
     ) -> Result<Calls, Error> {
         let (mut calls, mut settings, stream) = (Calls::default(), self.settings()?, id.stream_ref());
         if let Some(current) = current {
-            self.check_update(current, metadata)?;
+            self.check_update(current)?;
             if *self != (Self { contract: self.contract.clone(), home: self.home.clone(), ..current.clone() })
             {
                 // The server leaves deletion protection, regions and priority unchanged if they are unset, so a reset

@@ -70,7 +70,7 @@ pub async fn warn_if_no_witness(admin: &Admin) {
 
 pub fn region_change_question(subject: &str) -> Confirm {
     Confirm::UnlessHarmless(format!(
-        "change the regions of {subject}? An added region gets a copy, and a removed one permanently erases its copy."
+        "change the regions of {subject}? An added region gets a copy, and a removed one erases its copy."
     ))
 }
 

@@ -29,7 +29,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     let growth = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
         match topology::set_shard_count(admin, args.shards).await {
             Ok(true) => {
-                announce!("new streams now use {shards} in each region; existing streams keep their shards")
+                announce!("new streams now use {shards} in each region; move existing ones with `meridian stream move STREAM --shards auto`")
             }
             Ok(false) => announce!("new streams already use {shards}"),
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {

@@ -36,7 +36,7 @@ var errPlacementUnsupported = errors.New("a node runs version 0.2.0 or older, wh
 func regionsAttribute(description string) schema.SetAttribute {
 	return schema.SetAttribute{Optional: true, ElementType: types.StringType,
 		Validators:          []validator.Set{setvalidator.SizeAtLeast(1), setvalidator.NoNullValues(), setvalidator.ValueStringsAre(nameValidator{"region"})},
-		MarkdownDescription: description + " A region that you remove erases its copy, and cannot be added again."}
+		MarkdownDescription: description + " A region that you remove erases its copy."}
 }
 
 func streamRegions() schema.SetAttribute {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_metadata::catalog::{Catalog, ShardSetMembership};
+use meridian_metadata::catalog::{Catalog, FeatureLevel, ShardSetMembership};
 use meridian_types::{RegionId, ShardNo, ShardRange};
 use meridian_wire::v1::consequence::Kind;
 
@@ -65,13 +65,15 @@ pub(super) fn compare_residency(
     let stays_in_cluster = |id: &RegionId| after.region(*id).is_some_and(|row| row.removal.is_none());
     let erasing = region_names(after, old.lasting.difference(&new.lasting).copied().filter(stays_in_cluster));
     if !erasing.is_empty() {
+        let permanence =
+            if after.has_feature_level(FeatureLevel::V0_4) { "" } else { ", which cannot be added again" };
         let effect = format!(
-            "be erased in {erasing}, which cannot be added again; clients there stop, and their regional groups \
-             and queues end"
+            "be erased in {erasing}{permanence}; clients there stop, and their regional groups and queues end"
         );
         report.add(Kind::DataErased, object, effect);
     }
-    if !old.storing.is_empty() && old.storing.is_disjoint(&new.storing) {
+    // A move copies the events first.
+    if old_shards == new_shards && !old.storing.is_empty() && old.storing.is_disjoint(&new.storing) {
         let effect = format!("lose all data, which is stored only in {}", region_names(before, old.storing));
         report.add(Kind::DataErased, object, effect);
     } else if old.storing.len() == 1 && old.storing.iter().all(|id| change.begins_restore_of(*id)) {

@@ -18,6 +18,7 @@ use super::change::Change;
 use super::kinds::compare_kind;
 use super::report::{Object, Report, region_names};
 use super::residency::{Residency, compare_residency};
+use crate::move_messages::destination_shards;
 
 pub(super) fn compare(change: Change<'_>, report: &mut Report) {
     let Change { before, after } = change;
@@ -25,7 +26,7 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
         match (before.stream(id), after.stream(id)) {
             (Some(old), Some(new)) if old.tenant != TenantId::SYSTEM => {
                 let stream = Object::stream(before, old);
-                compare_residency(change, [old.shard_set_shards, new.shard_set_shards], &stream, report);
+                compare_shards(change, old, new, &stream, report);
                 compare_retention(change, old, new, &stream, report);
                 compare_compaction(change, old, new, &stream, report);
                 compare_settings(&old.settings, &new.settings, &stream, report);
@@ -61,11 +62,14 @@ fn possibly_affected_streams(change: Change<'_>) -> BTreeSet<StreamId> {
         _ => None,
     };
     let mut ids: BTreeSet<StreamId> = outcomes.into_iter().filter_map(named_stream).collect();
+    let target = |catalog: &Catalog, id: StreamId| catalog.moves().get(id).map(|pending| pending.shards);
+    let moving = before.moves().iter().chain(after.moves().iter()).map(|pending| pending.stream);
+    ids.extend(moving.filter(|id| target(before, *id) != target(after, *id)));
     for set in before.shard_sets().filter(|set| after.shard_set(set.id()) != Some(*set)) {
         match &set.owner {
             ShardSetOwner::Streams(streams) => ids.extend(streams),
             ShardSetOwner::Tenant(tenant) => ids.extend(before.stream_names(*tenant, None).map(|(_, id)| id)),
-            ShardSetOwner::Shared { .. } | ShardSetOwner::Retired => {}
+            ShardSetOwner::Shared { .. } | ShardSetOwner::Pool | ShardSetOwner::Retired => {}
         }
     }
     if change.may_include(|outcome| matches!(outcome, CommandOutcome::HomesChanged(true))) {
@@ -96,6 +100,25 @@ pub(super) fn compare_with_predecessor(
     if let Some(effect) = Residency::of(before, old.shard_set_shards).describe_widening(&residency, after) {
         let effect = format!("{effect}, unlike the deleted stream of the same name");
         report.add(Kind::DataLeavesRegion, &Object::stream(after, new), effect);
+    }
+}
+
+fn compare_shards(
+    change: Change<'_>,
+    old: &StreamRow,
+    new: &StreamRow,
+    stream: &Object,
+    report: &mut Report,
+) {
+    let destinations = [destination_shards(change.before, old), destination_shards(change.after, new)];
+    if destinations[0] == destinations[1] || change.affects_topology() {
+        return compare_residency(change, [old.shard_set_shards, new.shard_set_shards], stream, report);
+    }
+    compare_residency(change, destinations, stream, report);
+    if change.after.moves().get(new.id).is_some() {
+        let effect = "move to other shards in the background, which takes disk space and traffic between regions for a \
+                      second copy, and then pauses publishers briefly";
+        report.add(Kind::ClientsStopped, stream, effect);
     }
 }
 

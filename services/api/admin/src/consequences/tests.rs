@@ -305,6 +305,23 @@ fn restore_names_streams_without_a_mirror() {
 }
 
 #[test]
+fn move_reports_its_destination_and_keeps_listing_the_old_copy() {
+    use v1::stream_region::State::{Active, Draining};
+    let update =
+        |settings| CatalogChange::UpdateStream(UpdateStream { id: STREAM, settings, expected_version: None });
+    let changes = [create(plain()), update(stored_in(&["eu", "uk"]))];
+    check(&three_regions(), &changes, &[(DataErased, "be erased in us;"), (ClientsStopped, "second copy")]);
+    let moving = applied(&three_regions(), &changes);
+    let stream = crate::stream_message::stream_to_wire(&moving, "default", moving.stream(STREAM).unwrap());
+    assert_eq!(
+        Vec::from_iter(stream.regions.iter().map(v1::StreamRegion::state)),
+        [Draining, Active, Active]
+    );
+    assert_eq!(stream.shard_move.unwrap().state(), v1::stream_move::State::Copying);
+    check(&moving, &[update(plain())], &[(DataLeavesRegion, "no longer be restricted")]);
+}
+
+#[test]
 fn home_moves_and_survival() {
     let catalog = three_regions();
     let move_home = |forced| {

@@ -12,6 +12,7 @@ use super::shard_count::set_shard_count;
 use crate::admin::Admin;
 use crate::homes::excluded_commits::{list_excluded_commits, read_excluded_commit};
 use crate::streams::convert::convert_stream;
+use crate::streams::move_stream::move_stream;
 
 pub struct TopologyApi(pub Admin);
 
@@ -57,6 +58,13 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         request: Request<v1::ConvertStreamRequest>,
     ) -> Result<Response<v1::ConvertStreamResponse>, Status> {
         self.0.gateway().to_grpc_response(Box::pin(convert_stream(&self.0, request.into_inner())).await)
+    }
+
+    async fn move_stream(
+        &self,
+        request: Request<v1::MoveStreamRequest>,
+    ) -> Result<Response<v1::MoveStreamResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(move_stream(&self.0, request.into_inner())).await)
     }
 
     async fn fail_over_region(

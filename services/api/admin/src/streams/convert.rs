@@ -106,8 +106,8 @@ async fn check_regions_reachable(
     Err(refusal(Reason::CatalogRefused, stream, &problem))
 }
 
-/// Waits until the reachable nodes know the new kind, so that a consumer that starts next gets the new Kafka offsets.
-async fn wait_for_nodes(admin: &Admin) {
+/// Waits until the reachable nodes have this node's catalog, so that a client that starts next sees the change.
+pub(super) async fn wait_for_nodes(admin: &Admin) {
     let nodes = admin.catalog().state().nodes().map(|node| node.id).collect();
     let entry_count = admin.catalog().status().applied_index.map_or(0, |index| index + 1);
     let limit = Instant::now() + DEFAULT_NODE_CONFIRMATION_TIMEOUT;

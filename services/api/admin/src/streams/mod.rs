@@ -6,6 +6,7 @@ pub(crate) mod convert;
 pub mod deletions;
 mod disk_forecast;
 pub mod gaps;
+pub(crate) mod move_stream;
 pub(crate) mod retention;
 pub(crate) mod settings;
 pub mod stream_service;

@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
 use crate::stream_message::{home_settings, stream_to_wire};
+use crate::streams::move_stream::{adopt_dead_letter_streams, wait_for_switch};
 use crate::streams::settings::parse_settings;
 use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_NODE_CONFIRMATION_TIMEOUT};
 use meridian_groups::protection::check_no_protected_groups;
@@ -184,7 +185,9 @@ impl StreamApi {
         // A request that does not set `regions` must not undo a concurrent change to them, so make the write
         // conditional on the version that was read.
         let keeps_regions = request.settings.as_ref().is_some_and(|settings| settings.regions.is_none());
-        let read_version = (keeps_regions && row.shard_set_shards.is_some()).then_some(row.version);
+        let may_change_regions =
+            row.shard_set_shards.is_some() || self.0.catalog().state().has_feature_level(FeatureLevel::V0_4);
+        let read_version = (keeps_regions && may_change_regions).then_some(row.version);
         let mut requested_settings = request.settings;
         if let Some(requested_settings) =
             requested_settings.as_mut().filter(|_| !request.has_region_retention)
@@ -204,17 +207,27 @@ impl StreamApi {
             }
         }
         let settings = self.prepare_settings(requested_settings).await?;
+        let changes_regions = settings.regions != row.settings.regions;
+        if changes_regions && row.settings.regions.is_empty() {
+            Box::pin(adopt_dead_letter_streams(&self.0, &row)).await?;
+        }
         let expected_version =
             (request.expected_version > 0).then_some(request.expected_version).or(read_version);
         let change = CatalogChange::UpdateStream(UpdateStream { id: row.id, settings, expected_version });
         match self.0.gateway().commit_change(change).await? {
-            CommandOutcome::StreamUpdated(stream) => Ok(v1::UpdateStreamResponse {
-                stream: Some(stream_to_wire(
-                    &self.0.catalog().state(),
-                    principal.tenant_name.as_str(),
-                    &stream,
-                )),
-            }),
+            CommandOutcome::StreamUpdated(stream) => {
+                if changes_regions && row.shard_set_shards.is_some() {
+                    let id = row.id;
+                    Box::pin(wait_for_switch(&self.0, move |catalog| catalog.moves().get(id).is_some()))
+                        .await;
+                }
+                let catalog = self.0.catalog().state();
+                // The stream may have switched to other shards since the update.
+                let current = catalog.stream(row.id).filter(|current| current.version == stream.version);
+                let stream =
+                    stream_to_wire(&catalog, principal.tenant_name.as_str(), current.unwrap_or(&stream));
+                Ok(v1::UpdateStreamResponse { stream: Some(stream) })
+            }
             other => Err(unexpected_outcome(&other)),
         }
     }

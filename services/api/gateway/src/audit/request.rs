@@ -564,6 +564,7 @@ mod tests {
                 "FinalizeUpgrade",
                 "MoveHome",
                 "ConvertStream",
+                "MoveStream",
                 "FailOverRegion",
                 "FailBackRegion",
                 "UpdateLink",

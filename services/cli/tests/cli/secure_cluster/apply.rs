@@ -99,7 +99,6 @@ fn files_are_applied_compared_exported_and_pruned() {
             "unknown region \"uk\"",
         ),
         ("partitions: 8", "partitions: 8\n  minRegions: 5", 2, "min_regions 5 exceeds"),
-        ("partitions: 8", "partitions: 8\n  priority: high", 3, "cannot change the regions or priority"),
         ("maxTries: 3", "deadLetters: orders", 2, "the queue's own stream"),
         ("serviceAccount: checkout", "serviceAccount: nobody", 2, "nothing was changed"),
         ("integer", "string", 3, "the schema is incompatible"),

@@ -35,7 +35,7 @@ fn restrictions_are_shown_verified_and_restored() {
     assert_eq!(widening["consequences"][0]["kind"], "data_leaves_region");
     run_ok("tenant update shop --unlock-regions");
     assert!(run_ok("tenant list").contains("shop\teu\n"));
-    assert!(run_err("tenant update default --regions eu").contains("already has streams"));
+    assert!(run_ok("tenant update default --regions eu --dry-run").contains("will be erased in us"));
     run_ok("stream create carts --partitions 1 --tenant shop");
     user.publish_via_stdin("1", &on_cluster("publish orders --file - --region eu"));
     user.publish_via_stdin("2", &on_cluster("publish carts --file - --tenant shop --region eu"));

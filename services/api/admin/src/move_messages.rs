@@ -1,0 +1,94 @@
+//! Describes the moves of streams between shards in the API's messages.
+//!
+//! A region is never reported as erased, or left out, while any copy may remain there.
+
+use std::collections::BTreeMap;
+
+use meridian_metadata::catalog::{Catalog, MovePhase, StreamRow};
+use meridian_types::{RegionId, ShardRange};
+use meridian_wire::v1;
+use meridian_wire::v1::stream_move::State as MoveState;
+use meridian_wire::v1::stream_region::State;
+
+use crate::stream_message::regions_to_wire;
+
+pub(crate) fn shards_to_wire(shards: ShardRange) -> v1::ShardRange {
+    v1::ShardRange { first: shards.first.into(), count: shards.count.into() }
+}
+
+/// Returns the shards that a stream has once any move has finished.
+pub(crate) fn destination_shards(catalog: &Catalog, row: &StreamRow) -> Option<ShardRange> {
+    catalog.moves().get(row.id).map_or(row.shard_set_shards, |pending| pending.shards)
+}
+
+pub(crate) fn move_status(catalog: &Catalog, row: &StreamRow) -> Option<v1::StreamMove> {
+    let target = destination_shards(catalog, row).map(shards_to_wire);
+    let Some(pending) = catalog.moves().get(row.id) else {
+        let confirmed = &catalog.moves().cleanup(row.id)?.confirmed_nodes;
+        let pending_nodes =
+            catalog.nodes().map(|node| node.id.0).filter(|id| !confirmed.contains(id)).collect();
+        return Some(v1::StreamMove {
+            state: MoveState::CleaningUp.into(),
+            target,
+            pending_nodes,
+            ..Default::default()
+        });
+    };
+    let state = match pending.phase {
+        MovePhase::Queued => MoveState::Queued,
+        MovePhase::Copying => MoveState::Copying,
+        MovePhase::Switching { .. } => MoveState::Switching,
+    };
+    Some(v1::StreamMove {
+        state: state.into(),
+        target,
+        copied_bytes: pending.progress.copied_bytes,
+        total_bytes: pending.progress.total_bytes,
+        waiting_for: pending.progress.waiting_for.clone(),
+        pending_nodes: Vec::new(),
+    })
+}
+
+/// Lists the regions of a stream's destination, and those that still have a copy or once had one.
+pub(crate) fn stream_regions(catalog: &Catalog, row: &StreamRow) -> Vec<v1::StreamRegion> {
+    let listed = regions_to_wire(catalog, destination_shards(catalog, row));
+    with_remaining_copies(catalog, listed, |region| state_of_copy(catalog, row, region))
+}
+
+/// Returns the state of a region that the stream's destination excludes.
+fn state_of_copy(catalog: &Catalog, row: &StreamRow, region: RegionId) -> Option<State> {
+    let current = catalog.shard_set_membership(region, row.first_shard()).map(State::from);
+    let cleanup = catalog.moves().cleanup(row.id);
+    match current {
+        Some(State::Active | State::Draining) => Some(State::Draining),
+        _ if cleanup.is_some_and(|cleanup| cleanup.excluded_regions.contains(&region.0.into())) => {
+            Some(State::Erasing)
+        }
+        None => catalog.origins_of(row).any(|origin| origin.region == region).then_some(State::Erased),
+        state => state,
+    }
+}
+
+/// Adds the regions that have a `state` to a restriction's list. The earlier of two states applies.
+fn with_remaining_copies(
+    catalog: &Catalog,
+    listed: Vec<v1::StreamRegion>,
+    state: impl Fn(RegionId) -> Option<State>,
+) -> Vec<v1::StreamRegion> {
+    if listed.is_empty() {
+        return listed;
+    }
+    let mut by_name: BTreeMap<String, v1::StreamRegion> =
+        listed.into_iter().map(|row| (row.name.clone(), row)).collect();
+    let regions = catalog.regions().filter_map(|region| {
+        let row = by_name.remove(region.name.as_str());
+        let copy = state(region.id).filter(|_| !region.is_removed());
+        let state = row.iter().map(v1::StreamRegion::state).chain(copy).min()?;
+        Some(v1::StreamRegion {
+            name: region.name.to_string(),
+            state: state.into(),
+            ..row.unwrap_or_default()
+        })
+    });
+    regions.collect()
+}

@@ -92,7 +92,7 @@ fn load_plans(
     {
         let mut plan = reader.compaction_progress(lane)?.and_then(|row| Plan::decode(&row));
         if let Some((offset, hlc)) = plan.as_ref().map(|plan| plan.last_record)
-            && reader.header_at_offset(lane, offset)?.is_none_or(|header| header.hlc.0 != hlc)
+            && reader.header_at_offset(lane, offset)?.is_none_or(|header| header.received_hlc().0 != hlc)
         {
             plan = None;
         }
@@ -129,7 +129,12 @@ async fn store_plans(
             let mut survivors = needed.remove(&lane).unwrap_or_default();
             survivors.extend(term_ends(&reader, &home, lane)?);
             survivors.insert(last.0);
-            let plan = Plan { generation, last_shard_restore, last_record: (last, header.hlc.0), survivors };
+            let plan = Plan {
+                generation,
+                last_shard_restore,
+                last_record: (last, header.received_hlc().0),
+                survivors,
+            };
             reader.put_compaction_progress(lane, &plan.encode())?;
         }
         Ok(())

@@ -163,13 +163,15 @@ async fn run_pass(
     }
     let has_purged = !is_stale && !selection.has_deferred_tombstones;
     let generation = if has_purged { horizon.generation } else { horizon.purge_generation };
-    let reader = reads.shard_host().reader();
+    // If the stream has moved meanwhile, its new copy still needs a pass.
+    let (reader, copy) =
+        (reads.shard_host().reader().stored(), catalog.active_generation(horizon.compact_before.stream));
     run_blocking(move || {
         for LocalLane { horizon, tail_end, .. } in lanes {
-            if reader.compaction_progress(horizon.lane)?.is_some() {
+            let stored = copy.stored_lane(horizon.lane);
+            if reader.compaction_progress(stored)?.is_some() {
                 let is_skipped = skipped.contains(&horizon.lane);
-                LaneProgress { generation, compacted_before: tail_end, is_skipped }
-                    .store(&reader, horizon.lane)?;
+                LaneProgress { generation, compacted_before: tail_end, is_skipped }.store(&reader, stored)?;
             }
         }
         Ok(())

@@ -115,7 +115,7 @@ pub fn local_shard_copies(
         for StoredLane { lane, missing, .. } in lanes {
             copy.missing.extend(missing.into_iter().map(|offsets| v1::MissingOffsets {
                 stream_id: lane.stream.0,
-                partition: lane.partition.0,
+                partition: host.reader().stored_lane(lane).partition.0,
                 start: offsets.start.0,
                 end: offsets.end.0,
             }));

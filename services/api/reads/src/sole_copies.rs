@@ -217,7 +217,9 @@ fn count_sole_copies(
             } else {
                 state.end_offset
             };
-            let missing = missing.get(&(lane.stream.0, lane.partition.0)).map_or(&[][..], Vec::as_slice);
+            let missing = missing
+                .get(&(lane.stream.0, reader.stored_lane(lane).partition.0))
+                .map_or(&[][..], Vec::as_slice);
             sole = subtract_ranges(sole, &complement(missing, end));
             if sole.is_empty() {
                 continue 'lanes;

@@ -62,6 +62,10 @@ pub(crate) async fn find_skipped_divergence(
     let skipped_end =
         gaps.filter(|gap| gap.lane == lane && gap.start_offset < tier.end).map(|gap| gap.end_offset).max();
     let Some((skipped_end, shard)) = skipped_end.zip(catalog.shard_of(lane)) else { return Ok(None) };
+    if shard.origin != lane.origin {
+        // A move has compared the histories, and the origin no longer serves the lane.
+        return Ok(None);
+    }
     let mut result = Ok(None);
     for node in reads.nodes_in(|region| region == lane.origin.region) {
         result = find_divergence(LaneSource { reads, lane, node: Some(node) }, tier, lane_end).await;

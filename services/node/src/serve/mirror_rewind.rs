@@ -113,7 +113,7 @@ fn save_events(
             let stream = frame.header.stream;
             let outcome = batch_outcome(&catalog, reader, &frame).map_err(io::Error::other)?;
             if outcome == BatchOutcome::Aborted
-                || frame.header.partition == ORDER_PARTITION
+                || frame.header.lane().partition == ORDER_PARTITION
                 || catalog.is_stream_deleted(stream)
                 || reader.deletion_of(&frame.header).is_some()
             {
@@ -182,6 +182,10 @@ async fn remove_files_once_mirrored(node: &Node, disk: &dyn Disk, reader: &LogRe
             let (seq, hash) = file.published_end;
             let is_obsolete = catalog.is_stream_deleted(file.stream)
                 || catalog.must_erase_shard(node.local_origin.region, file.shard.no)
+                || catalog.stream(file.stream).is_some_and(|row| {
+                    row.generation() > 0
+                        && !catalog.may_store_shard(node.local_origin.region, row.first_shard())
+                })
                 || (!file.is_withheld
                     && reader.chain_hash_at(file.shard, seq).is_ok_and(|found| found == Some(hash)));
             !is_obsolete

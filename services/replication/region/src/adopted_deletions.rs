@@ -38,7 +38,7 @@ pub(crate) fn adopt_deletions(
 
 fn overlaps_events(deletion: &LaneDeletion, header: &FrameHeader) -> bool {
     header.kind == FrameKind::Events
-        && header.lane() == deletion.lane
+        && header.stored_lane() == deletion.lane
         && header.base_offset < deletion.before_offset
 }
 

@@ -31,6 +31,10 @@ pub fn batch_outcome(
     if frame.header.kind != FrameKind::Events {
         return Ok(BatchOutcome::Committed);
     }
+    // The active copy has the events of a discarded one.
+    if frame.header.is_gap() || reader.is_discarded(frame.header.stored_lane()) {
+        return Ok(BatchOutcome::Aborted);
+    }
     let (homes, lane, offset) = (catalog.homes(), frame.header.lane(), frame.header.base_offset);
     let mut cut = CutOutcome::AsMarked;
     if catalog.is_restoring(lane.stream)

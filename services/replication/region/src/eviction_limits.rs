@@ -46,7 +46,8 @@ impl EvictionLimits {
     /// Returns the limits for each uploaded lane. Empty unless the stream is tiered in this region.
     pub fn of_stream(&self, catalog: &Catalog, stream: StreamId) -> BTreeMap<Lane, LaneEviction> {
         let (region, mut evictions) = (self.local_origin.region, BTreeMap::new());
-        if !self.is_bucket_verified.load(Ordering::Relaxed) {
+        // The limits are seqs of the current shards, and would be wrong for the target of a move that ends meanwhile.
+        if !self.is_bucket_verified.load(Ordering::Relaxed) || catalog.moves().is_switching(stream) {
             return evictions;
         }
         let Some(tier) = catalog.tiers().get(stream, region) else { return evictions };
@@ -111,8 +112,10 @@ impl EvictionLimits {
             return None;
         }
         let lanes = catalog.tiers().in_region(self.local_origin.region).flat_map(|tier| tier.lanes.keys());
-        let mirrored_lanes = lanes.filter(|lane| lane.origin != self.local_origin);
-        let shards: BTreeSet<ShardId> = mirrored_lanes.filter_map(|lane| catalog.shard_of(*lane)).collect();
+        let shards: BTreeSet<ShardId> = lanes
+            .filter_map(|lane| catalog.shard_of(*lane))
+            .filter(|shard| shard.origin != self.local_origin)
+            .collect();
         (!shards.is_empty()).then_some((nodes, shards))
     }
 }

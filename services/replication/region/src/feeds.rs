@@ -139,8 +139,8 @@ impl FollowerFeed {
         }
     }
 
-    /// Replaces evicted frames with checkpoints, as volume compaction will. Other deleted frames are sent in full, because
-    /// the follower applies its own retention.
+    /// Replaces evicted frames and discarded copies with checkpoints, as volume compaction will. Other deleted frames are
+    /// sent in full, because the follower applies its own retention.
     fn replace_evicted_frames(&self, frames: Vec<Frame>, committed_seq: Seq) -> Vec<Frame> {
         let is_deleted =
             |header: &FrameHeader| header.seq <= committed_seq && self.reader.deletion_of(header).is_some();
@@ -148,7 +148,9 @@ impl FollowerFeed {
             Some(catalog) if frames.iter().any(|frame| is_deleted(&frame.header)) => {
                 let catalog = catalog.state();
                 replace_with_checkpoints(frames, |header| {
-                    is_deleted(header) && is_tiered(&catalog, self.region, header)
+                    is_deleted(header)
+                        && (is_tiered(&catalog, self.region, header)
+                            || self.reader.is_discarded(header.stored_lane()))
                 })
             }
             _ => frames,

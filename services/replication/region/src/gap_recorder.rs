@@ -15,6 +15,7 @@ use meridian_metadata::catalog::{Catalog, RegionRow, RetentionPolicy};
 use meridian_mirror::DroppedFramesHandler;
 use meridian_shard::{EarlyDeletion, LogReader, ReadError};
 use meridian_storage::{DroppedFrameRun, DroppedLaneSummary};
+use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
@@ -164,6 +165,23 @@ fn is_history_region_would_not_keep(
             && !is_gap_worth_searching(&gap, state, region.id, now)
 }
 
+/// Returns the logical lane of a stored lane with `dropped` frames, unless no region can miss them.
+fn lane_of_needed_copy(state: &Catalog, stored: Lane, dropped: &DroppedLaneSummary) -> Option<Lane> {
+    let number = stored.partition.generation();
+    // A copy starts with an empty frame for the events that were deleted or evicted before the move.
+    let is_deleted_prefix =
+        number > 0 && dropped.payload_bytes == 0 && state.tiers().of_stream(stored.stream).next().is_none();
+    if is_deleted_prefix || state.is_generation_discarded(stored.stream, number) {
+        return None;
+    }
+    state.active_generation(stored.stream).logical_lane(stored).or_else(|| {
+        // This node may not know yet that the move has ended.
+        let target = state.moves().get(stored.stream).filter(|pending| pending.target.generation == number);
+        let unknown = Generation { number, custodians: Vec::new() };
+        target.map_or(unknown, |pending| pending.target.to_generation()).logical_lane(stored)
+    })
+}
+
 fn never_received_gap(lane: Lane, start_offset: Offset, dropped: &DroppedLaneSummary, now: Timestamp) -> Gap {
     Gap {
         lane,
@@ -215,6 +233,7 @@ impl GapRecorder {
     /// Returns a gap for each lane in which this region never received some of the events of `dropped_run`, a run of
     /// deleted frames.
     fn find_gaps(
+        state: &Catalog,
         reader: &LogReader,
         shard: ShardId,
         dropped_run: &DroppedFrameRun,
@@ -222,9 +241,11 @@ impl GapRecorder {
     ) -> Result<Vec<Gap>, ReadError> {
         let mut gaps = Vec::new();
         for (stream, partition, dropped_lane) in dropped_run.lanes() {
-            let lane = Lane { stream, partition, origin: shard.origin };
-            let start_offset = reader.lane_state(lane)?.map_or(Offset::ZERO, |state| state.end_offset);
-            if start_offset < dropped_lane.deleted_end && partition != ORDER_PARTITION {
+            let stored = Lane { stream, partition, origin: shard.origin };
+            let Some(lane) = lane_of_needed_copy(state, stored, dropped_lane) else { continue };
+            let start_offset =
+                reader.stored().lane_state(stored)?.map_or(Offset::ZERO, |state| state.end_offset);
+            if start_offset < dropped_lane.deleted_end && lane.partition != ORDER_PARTITION {
                 gaps.push(never_received_gap(lane, start_offset, dropped_lane, now));
             }
         }
@@ -248,8 +269,10 @@ impl GapRecorder {
             }
             started_at.get(&shard).copied()
         };
+        let state = self.catalog.state();
         let lookup_result =
-            tokio::task::spawn_blocking(move || Self::find_gaps(&reader, shard, &dropped_run, now)).await;
+            tokio::task::spawn_blocking(move || Self::find_gaps(&state, &reader, shard, &dropped_run, now))
+                .await;
         let gaps = match lookup_result {
             Ok(Ok(gaps)) => gaps,
             Ok(Err(error)) => {
@@ -354,13 +377,10 @@ impl DroppedFramesHandler for GapRecorder {
         region.filter(|region| region.added_at.is_some()).is_some_and(|region| {
             dropped_run.lanes().all(|(stream, partition, dropped)| {
                 dropped.deleted_end == Offset::ZERO
-                    || is_history_region_would_not_keep(
-                        &state,
-                        region,
-                        Lane { stream, partition, origin: shard.origin },
-                        dropped,
-                        now,
-                    )
+                    || lane_of_needed_copy(&state, Lane { stream, partition, origin: shard.origin }, dropped)
+                        .is_none_or(|lane| {
+                            is_history_region_would_not_keep(&state, region, lane, dropped, now)
+                        })
             })
         })
     }

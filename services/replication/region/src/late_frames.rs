@@ -19,7 +19,9 @@ use crate::log_copies::{Survey, survey_logs};
 use crate::refill::{Refill, RefillFailure};
 use crate::region::Region;
 use crate::saved_tails::{NodeTails, SURVEY_TIMEOUT, list_remote_tails, read_remote_tail};
-use crate::tier_recovery::{TieredHlcLookup, build_recovery_markers, count_uncontradicted};
+use crate::tier_recovery::{
+    TieredHlcLookup, build_recovery_markers, count_uncontradicted, lanes_behind_buckets,
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A complete shard is checked again after this time, because `meridian disk salvage` may have added a tail.
@@ -69,6 +71,25 @@ pub async fn run_late_frame_recovery(region: Region, find_tiered_hlc: TieredHlcL
                 Err(_) => {}
             }
         }
+    }
+}
+
+impl Region {
+    /// Whether this node leads a past incarnation's shard, and no node or bucket can extend its log any more. Until
+    /// then, a move of the shard's streams would leave acknowledged events behind. Asks every node.
+    pub async fn is_past_shard_complete(&self, shard: ShardId) -> bool {
+        let replica = led_past_shards(self).into_iter().find(|(replica, _)| replica.id == shard);
+        let Some(((replica, _), cluster)) = replica.zip(self.0.cluster.get()) else { return false };
+        let (tails, survey) = Box::pin(survey_cluster(self, cluster, &[(shard, LeaderEpoch(0))])).await;
+        let (catalog, progress) = (cluster.catalog.state(), replica.progress());
+        let may_store =
+            |node: NodeId| catalog.node(node).is_none_or(|row| catalog.may_store_shard(row.region, shard.no));
+        let last_seq =
+            survey.copies.get(&shard).into_iter().flatten().map(|(_, copy)| copy.committed_seq).max();
+        order_tails(shard, self.0.identity.node, &tails, &survey, may_store)
+            .is_ok_and(|tails| tails.is_empty())
+            && progress.majority_durable_seq >= last_seq.unwrap_or_default().max(progress.appended_seq)
+            && lanes_behind_buckets(self, &catalog, shard).await.is_ok_and(|lanes| lanes.is_empty())
     }
 }
 

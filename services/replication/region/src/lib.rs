@@ -50,6 +50,7 @@ mod readiness;
 mod refill;
 mod region;
 mod region_restore;
+mod replica_barrier;
 mod replica_lag;
 mod saved_tails;
 mod schemas;

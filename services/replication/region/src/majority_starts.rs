@@ -54,13 +54,15 @@ pub async fn adopt_majority_starts(region: Region) {
                 (cluster.catalog.state(), last_shards.clone(), host.reader(), host.local_node());
             let find_later_starts = move || {
                 let mut starts = majority_starts(reports, |lane| {
-                    let shard = catalog.shard_of(lane).filter(|shard| shards.contains(shard))?;
+                    let shard = catalog
+                        .shard_of(reader.logical_lane(lane)?)
+                        .filter(|shard| shards.contains(shard))?;
                     Some(placement.shard(shard)?.members.as_slice())
                         .filter(|members| members.contains(&local_node))
                 });
                 // A survey says nothing about the events that this replica receives later.
                 starts.retain(|lane, start| {
-                    let Ok(Some(state)) = reader.lane_state(*lane) else { return false };
+                    let Ok(Some(state)) = reader.stored().lane_state(*lane) else { return false };
                     *start = state.end_offset.min(*start);
                     *start > state.start_offset
                 });
@@ -94,7 +96,11 @@ pub(crate) async fn list_local_expiries(region: &Region, peer: NodeId) -> Option
     // The replicas of a stream that was never updated all apply the same limits.
     let is_wanted = move |lane: Lane| {
         catalog.stream(lane.stream).is_some_and(|row| row.version > 1)
-            && catalog.shard_of(lane).is_some_and(|shard| shards.contains(&shard))
+            && catalog
+                .active_generation(lane.stream)
+                .logical_lane(lane)
+                .and_then(|lane| catalog.shard_of(lane))
+                .is_some_and(|shard| shards.contains(&shard))
     };
     let records =
         spawn_blocking(move || LaneDeletion::encode_all(&expired_prefixes(&reader, is_wanted))).await.ok()?;

@@ -329,7 +329,7 @@ impl MirrorRepairer<'_> {
             repair.set_phase(Phase::Origin);
             return Ok(());
         }
-        let (frames, last_seq) = self.read_sources(shard, &sources, repair.copied_seq).await?;
+        let (mut frames, last_seq) = self.read_sources(shard, &sources, repair.copied_seq).await?;
         if !repair.starts_era
             && frames
                 .iter()
@@ -338,6 +338,11 @@ impl MirrorRepairer<'_> {
             repair.starts_era = true;
             return if self.is_dry_run { Ok(()) } else { self.begin_restore(shard).await };
         }
+        // A copied frame counts only once its move has ended, because its source is then deleted.
+        frames.retain(|(Frame { header, .. }, _)| {
+            header.kind != FrameKind::Events
+                || catalog.active_generation(header.stream).number == header.partition.generation()
+        });
         let new_row = |id| {
             let (stream, home_region) =
                 (catalog.stream(id)?.name.to_string(), self.remote_home(&catalog, id).unwrap_or_default());
@@ -350,7 +355,7 @@ impl MirrorRepairer<'_> {
             Some(evicted_frames) => (evicted_frames, repair.copied_seq),
             None => (selection::split_compacted_frames(frames)?, last_seq),
         };
-        let frames = select_batches(repair, frames, new_row);
+        let frames = select_batches(&catalog, repair, frames, new_row);
         if !self.is_dry_run {
             let mut used_eras = BTreeMap::new();
             for row in &repair.lanes {
@@ -622,7 +627,7 @@ impl MirrorRepairer<'_> {
                 request_id: RequestId(0),
                 tenant: header.tenant,
                 stream: header.stream,
-                partition: header.partition,
+                partition: header.lane().partition,
                 batch: rewrite_batch_producer(&payload, None).map_err(|error| {
                     ApiError::new(Reason::Damaged, format!("frame {} of shard {shard}: {error}", header.seq))
                 })?,

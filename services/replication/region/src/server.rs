@@ -242,7 +242,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let (host, catalog) = (host.clone(), inner.cluster.get().map(|cluster| cluster.catalog.state()));
             tokio::task::spawn_blocking(move || {
                 adopt_deletions(&host, LaneDeletion::decode_all(&records), |lane| {
-                    catalog.as_ref()?.shard_of(lane)
+                    catalog.as_ref()?.shard_of(host.reader().logical_lane(lane)?)
                 })
             })
             .await

@@ -362,6 +362,7 @@ async fn refill_and_lead(
                 let mut step = plan_new_era(&catalog, &reader, shard, now)?;
                 if let RefillStep::OpenEra { markers, .. } = &mut step {
                     add_lost_events_markers(&catalog, &reader, known_ends, markers)?;
+                    markers.iter_mut().for_each(|marker| marker.lane = reader.stored_lane(marker.lane));
                 }
                 Ok::<_, ReadError>(step)
             });

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use meridian_batch::{BatchView, TransactionMarker, epoch_for_home_revision, with_offset_and_epoch};
 use meridian_metadata::catalog::{Catalog, TierLane};
 use meridian_shard::{LogReader, ReadError, RefillError, ShardHandle};
-use meridian_storage::{Frame, FrameHeader, FrameKind, HeaderExtension};
+use meridian_storage::{CopySource, Frame, FrameHeader, FrameKind, HeaderExtension};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Hlc, Lane, LogEpoch, Offset, ShardId, Timestamp};
 use meridian_wire::ApiError;
@@ -96,10 +96,18 @@ pub(crate) async fn build_recovery_markers(
             hlc,
             tenant: stream.tenant,
             stream: lane.stream,
-            partition: lane.partition,
+            partition: catalog.active_generation(lane.stream).stored_lane(lane).partition,
             base_offset,
             event_count: 1,
-            extension: HeaderExtension { hole_len: base_offset.0 - end.0, ..Default::default() },
+            extension: HeaderExtension {
+                hole_len: base_offset.0 - end.0,
+                source: (lane.origin != shard.origin).then_some(CopySource {
+                    hlc,
+                    origin: lane.origin,
+                    is_gap: false,
+                }),
+                ..Default::default()
+            },
             payload_len: 0,
             payload_crc: 0,
             chain_hash,
@@ -121,6 +129,7 @@ pub(crate) async fn count_uncontradicted(
 ) -> Result<usize, ApiError> {
     for (index, Frame { header, .. }) in frames.iter().enumerate() {
         if header.kind == FrameKind::Events
+            && !header.is_copied()
             && find_hlc(header.lane(), header.base_offset).await?.is_some_and(|hlc| hlc != header.event_hlc())
         {
             return Ok(index);
@@ -140,6 +149,7 @@ pub fn record_recovery_gaps(region: &Region, catalog: &Catalog, now: Timestamp) 
     for row in catalog.event_storing_regions().flat_map(|other| catalog.tiers().in_region(other.id)) {
         for &lane in row.lanes.keys() {
             let is_restored = catalog.origin_has_ended(lane.origin)
+                || catalog.stream(lane.stream).is_some_and(|stream| stream.generation() > 0)
                 || catalog.shard_of(lane).is_some_and(|shard| catalog.shard_era(shard) > 0);
             if !is_restored {
                 continue;
@@ -155,7 +165,7 @@ pub fn record_recovery_gaps(region: &Region, catalog: &Catalog, now: Timestamp) 
                     start_offset: offsets.start,
                     end_offset: offsets.end,
                     skipped_at: now,
-                    newest_event_received_at: marker.hlc.time(),
+                    newest_event_received_at: marker.received_hlc().time(),
                     unreachable_regions: Vec::new(),
                     cause: GapCause::NeverReceived,
                 }));

@@ -130,7 +130,7 @@ fn format_entry(entry: &ScannedEntry, names: &RegionAndStreamNames) -> String {
                 entry_line += &format!(
                     "{} partition {}, offsets {}..{}, ",
                     names.format_stream(header.stream),
-                    header.partition,
+                    header.lane().partition,
                     header.base_offset,
                     header.next_offset()
                 );
@@ -199,7 +199,7 @@ fn entry_to_json(entry: &ScannedEntry, names: &RegionAndStreamNames) -> Value {
             "kind": format!("{:?}", header.kind).to_lowercase(),
             "time_ms": header.hlc.time(),
             "stream": header.stream,
-            "partition": header.partition,
+            "partition": header.lane().partition,
             "offset": header.base_offset,
             "events": header.event_count,
             "at": location.byte_offset,

@@ -173,7 +173,7 @@ fn lane_rows(
         LaneRow {
             stream_id: lane.stream.0,
             stream_name: names.format_stream(lane.stream),
-            partition: lane.partition.0,
+            partition: lane.partition.logical().0,
             origin: names.format_origin(lane.origin),
             shard: names.format_shard(stored_lane.shard),
             start_offset: indexed_lane.map_or(stored_lane.start_offset, |indexed_lane| {

@@ -109,7 +109,7 @@ pub fn salvage_events(source: &DataDirInspector, target: &DataDirInspector, out:
             ("lost", "publish them with --with-metadata")
         };
         let path = out.join(format!("{kind}-{}-{}-{}.jsonl", old_node.0, target.identity.node.0, stream.0));
-        frames.sort_by_key(|frame| (frame.header.origin, frame.header.hlc));
+        frames.sort_by_key(|frame| (frame.header.lane().origin, frame.header.received_hlc()));
         std::fs::create_dir_all(out).map_err(|error| path_error(out, error))?;
         write_events(&path, &old, frames).map_err(|error| path_error(&path, error))?;
         let (count, stream) = (format_event_count(frames), names.format_stream(stream));
@@ -166,7 +166,10 @@ impl CurrentNode {
     /// Whether a batch may have been deleted, or excluded by a failover, or belongs to an unfinished backup restore.
     fn may_be_unwanted(&self, header: &FrameHeader) -> bool {
         let (homes, lane, offset) = (self.catalog.homes(), header.lane(), header.base_offset);
-        self.index.lanes.get(&lane).is_some_and(|state| offset < state.start_offset)
+        self.index
+            .lanes
+            .get(&self.catalog.active_generation(lane.stream).stored_lane(lane))
+            .is_some_and(|state| offset < state.start_offset)
             || self.catalog.is_restoring(lane.stream)
             || homes.quarantined_ranges(lane).any(|range| range.contains(&offset))
             || homes.quarantined_tail_start(lane).is_some_and(|start| start <= offset)
@@ -186,15 +189,25 @@ impl SalvagePlan {
         if !difference.is_complete(log.end_seq) {
             self.report(ShardProblem::Damaged, shard);
         }
+        let is_active = |frame: &OldFrame| {
+            current.catalog.active_generation(frame.header.stream).number
+                == frame.header.partition.generation()
+        };
         let mut wanted = difference.frames.clone();
         wanted.retain(|frame| {
-            frame.content != FrameContent::Other && !current.catalog.is_stream_deleted(frame.header.stream)
+            frame.content != FrameContent::Other
+                && (is_active(frame) || !frame.header.is_copied())
+                && !current.catalog.is_stream_deleted(frame.header.stream)
         });
         let Some(last_wanted_seq) = wanted.last().map(|frame| frame.header.seq) else { return };
         let has_whole_past_log = shard.origin.is_past(current.origin)
             && current.catalog.may_store_shard(current.origin.region, shard.no)
             && current.catalog.recovery_targets(current.origin).get(&shard).is_none_or(|seq| *seq <= end_seq);
-        if has_whole_past_log && hash_at(end_seq).is_some_and(|hash| difference.continues(hash)) {
+        // Events that are appended to a discarded copy would be deleted unread.
+        if has_whole_past_log
+            && wanted.iter().all(is_active)
+            && hash_at(end_seq).is_some_and(|hash| difference.continues(hash))
+        {
             self.tails.push(difference.frames);
             return;
         }

@@ -38,12 +38,21 @@ const INITIAL_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
+/// Returns the shards with the lanes of the wanted origins. After a move, they can hold other lanes too.
 pub(super) fn shards_of_stream(
     admin: &Admin,
     stream: &StreamRow,
     is_wanted: impl Fn(Origin) -> bool,
 ) -> BTreeSet<ShardId> {
-    admin.reads().shards_of_stream(stream).into_iter().filter(|shard| is_wanted(shard.origin)).collect()
+    let catalog = admin.catalog().state();
+    let wanted = catalog.origins_of(stream).filter(|origin| is_wanted(*origin));
+    let custodians: BTreeSet<Origin> = wanted.map(|origin| stream.custodian(origin)).collect();
+    admin
+        .reads()
+        .shards_of_stream(stream)
+        .into_iter()
+        .filter(|shard| custodians.contains(&shard.origin))
+        .collect()
 }
 
 /// Implements `ReadFencedEnds` for a home move. Returns the stream's final lane offset ranges in the shards that this

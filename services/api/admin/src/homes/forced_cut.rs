@@ -114,7 +114,8 @@ pub(super) async fn find_forced_cut(
         };
         let origins = home.origins();
         let earlier_homes = shards_of_stream(admin, row, |other| other != origin && origins.contains(&other));
-        extents.extend(admin.reads().lane_extents(row.id, earlier_homes, None).await?);
+        let earlier = admin.reads().lane_extents(row.id, earlier_homes, None).await?;
+        extents.extend(earlier.into_iter().filter(|extent| extent.lane.origin != origin));
         let ends = choose_cut_offsets(row.id, home, !has_journal, &extents).to_bytes().into();
         commands.push(v1::CatalogEndMove {
             stream_id: row.id.0,

@@ -46,7 +46,10 @@ async fn find_known_ends(admin: Admin, shard: ShardId) -> Result<BTreeMap<Lane, 
     }
     let tiers = catalog.event_storing_regions().flat_map(|region| catalog.tiers().in_region(region.id));
     for lane in tiers.filter(|tier| !catalog.is_restoring(tier.stream)).flat_map(|tier| tier.lanes.keys()) {
-        if lane.partition != ORDER_PARTITION && catalog.shard_of(*lane) == Some(shard) {
+        if lane.partition != ORDER_PARTITION
+            && lane.origin == origin
+            && catalog.shard_of(*lane) == Some(shard)
+        {
             // The restorer decides whether the tier continues the lane.
             ends.entry(*lane).or_default();
         }

@@ -75,7 +75,7 @@ impl ClusterApi {
                 .await?
         };
         let state = self.0.catalog().state();
-        let lanes = lanes
+        let mut lanes: Vec<v1::LaneEnds> = lanes
             .into_iter()
             .map(|extent| v1::LaneEnds {
                 lane: Some(extent.lane.into()),
@@ -88,6 +88,9 @@ impl ClusterApi {
                 bytes: extent.retained_bytes,
             })
             .collect();
+        if request.this_node_only && self.0.check_stores_stream(&stream_row).is_err() {
+            lanes.extend(super::move_cleanup::discarded_lanes(&self.0, stream_row.id).await?);
+        }
         Ok(v1::ListLanesResponse {
             stream_id: stream_row.id.0,
             partitions: stream_row.settings.partitions,

@@ -153,7 +153,7 @@ pub(crate) async fn local_log_ends(
     let lanes = lanes
         .into_iter()
         .filter(|(lane, row)| is_stored(row.shard) && lane.partition != ORDER_PARTITION)
-        .filter(|(lane, row)| Some(lane.origin.region) == lanes_of || state.shard_has_ended(row.shard))
+        .filter(|(_, row)| Some(row.shard.origin.region) == lanes_of || state.shard_has_ended(row.shard))
         .map(|(lane, row)| v1::LaneLogEnd {
             lane: Some(lane.into()),
             start: row.start_offset.0,

@@ -21,6 +21,7 @@ mod home_moves;
 pub mod joining;
 pub mod link_service;
 mod losses;
+pub mod move_cleanup;
 pub mod node_proxy;
 pub(crate) mod nodes;
 pub mod overview;

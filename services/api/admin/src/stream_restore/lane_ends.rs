@@ -120,8 +120,10 @@ pub(super) async fn settled_ends(
     let is_target = |origin: Origin| {
         source.origins.iter().any(|mapping| mapping.target == Some(v1::Origin::from(origin)))
     };
-    let mut origins: Vec<Origin> =
-        catalog.origins_of(stream).filter(|origin| !catalog.origin_has_ended(*origin)).collect();
+    let mut origins: Vec<Origin> = catalog
+        .origins_of(stream)
+        .filter(|origin| !catalog.origin_has_ended(*origin) && stream.custodian(*origin) == *origin)
+        .collect();
     origins.retain(|origin| {
         is_target(*origin) || !nodes_not_down(admin, |region| region == origin.region).is_empty()
     });

@@ -29,7 +29,9 @@ pub(crate) async fn place_in_lane(
     let (lane, catalog) = (Lane::try_from(&request.lane.unwrap_or_default())?, admin.catalog().state());
     if lane.stream != stream.id
         || lane.partition.0 >= stream.settings.partitions
-        || catalog.shard_of(lane).is_none_or(|shard| catalog.shard_has_ended(shard))
+        || catalog
+            .shard_of(lane)
+            .is_none_or(|shard| shard.origin != lane.origin || catalog.shard_has_ended(shard))
     {
         let message = format!(
             "stream {} (id {}) has no writable lane {lane}; choose one of its partitions and current regions",

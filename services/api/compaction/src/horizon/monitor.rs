@@ -422,7 +422,7 @@ impl LaneMeasurement {
         Ok(self
             .reader
             .first_header_from(lane, from)?
-            .map_or(self.now, |header| header.hlc.time().min(self.now)))
+            .map_or(self.now, |header| header.received_hlc().time().min(self.now)))
     }
 }
 

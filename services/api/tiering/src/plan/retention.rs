@@ -49,17 +49,17 @@ impl ExceededLimits {
     }
 }
 
-/// Returns the first offset from `start` on that another region may still copy. Only a lane's origin holds events.
+/// Returns the first offset from `start` on that another region may still copy. Only a lane's origin, or its custodian,
+/// holds events.
 pub(crate) fn first_offset_needed_elsewhere(
     catalog: &Catalog,
     region: RegionId,
     lane: Lane,
     start: Offset,
 ) -> Option<Offset> {
+    let holder = catalog.stream(lane.stream).map_or(lane.origin, |row| row.custodian(lane.origin));
     let others = catalog.active_regions().map(|other| other.id).filter(|other| {
-        lane.origin.region == region
-            && *other != region
-            && catalog.tiering_policy(lane.stream, *other).is_some()
+        holder.region == region && *other != region && catalog.tiering_policy(lane.stream, *other).is_some()
     });
     let needed = others.map(|other| match catalog.tiers().lane(lane, other) {
         Some(tier) if skipped_before(catalog, lane.stream, other).is_some() => {

@@ -256,7 +256,14 @@ impl EvictedEvents<'_> {
             let Ok(run) = DroppedFrameRun::from_checkpoint(frame) else { continue };
             for (stream, partition, dropped) in run.lanes() {
                 let (kind, tenant) = (FrameKind::Events, dropped.tenant);
-                let header = FrameHeader { kind, seq: Seq::ZERO, tenant, stream, partition, ..frame.header };
+                let stored = Lane { stream, partition, origin: frame.header.origin };
+                let Some(Lane { partition, origin, .. }) =
+                    self.catalog.active_generation(stream).logical_lane(stored)
+                else {
+                    continue;
+                };
+                let header =
+                    FrameHeader { kind, origin, seq: Seq::ZERO, tenant, stream, partition, ..frame.header };
                 let (end, _) = lanes.entry(header.lane()).or_insert((Offset::ZERO, header));
                 *end = dropped.deleted_end.max(*end);
             }
@@ -401,9 +408,9 @@ mod tests {
         loop {
             let next = evicted.next_frames(&mut repair, &frames, new_row).now_or_never();
             let Some(next) = next.unwrap().unwrap() else { break };
-            selected.extend(select_batches(&mut repair, next, new_row));
+            selected.extend(select_batches(&Catalog::default(), &mut repair, next, new_row));
         }
-        selected.extend(select_batches(&mut repair, frames.to_vec(), new_row));
+        selected.extend(select_batches(&Catalog::default(), &mut repair, frames.to_vec(), new_row));
         (
             selected.iter().map(|frame| frame.header.base_offset.0).collect(),
             repair.lanes[0].has_deleted_events,

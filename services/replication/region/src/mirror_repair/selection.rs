@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_batch::{BatchError, BatchView, dense_runs};
+use meridian_metadata::catalog::Catalog;
 use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, StreamId};
@@ -56,6 +57,7 @@ pub(super) fn split_compacted_frames(
 /// All committed events of the mirrors are published. Those of the origin are published if the mirrors used their lane
 /// and era, because a reader of a mirror may be past them.
 pub(super) fn select_batches(
+    catalog: &Catalog,
     repair: &mut v1::MirrorRepair,
     frames: Vec<(Frame, BatchOutcome)>,
     new_row: impl Fn(StreamId) -> Option<v1::RepairedLane>,
@@ -108,7 +110,8 @@ pub(super) fn select_batches(
         if let Ok(run) = DroppedFrameRun::from_checkpoint(&frame) {
             for (stream, partition, summary) in run.lanes() {
                 // Like aborted events, compacted ones are no loss.
-                let lane = Lane { stream, partition, origin: header.origin };
+                let stored = Lane { stream, partition, origin: header.origin };
+                let Some(lane) = catalog.active_generation(stream).logical_lane(stored) else { continue };
                 let events = is_copied(lane, summary.deleted_end).then_some((0, BatchOutcome::Aborted));
                 record(lane, summary.end_offset, events);
             }
@@ -151,7 +154,7 @@ mod tests {
             DroppedFrameRun::for_compacted_frame(&log[4].header).to_checkpoint(),
         ];
         let frames = split_compacted_frames(committed(&frames)).unwrap();
-        let selected = select_batches(&mut repair, frames, |_| Some(Default::default()));
+        let selected = select_batches(&Catalog::default(), &mut repair, frames, |_| Some(Default::default()));
         assert_eq!(selected.iter().map(|frame| frame.header.event_count).collect::<Vec<_>>(), [1, 2]);
         assert_eq!((repair.lanes[0].mirror_events, repair.lanes[0].has_deleted_events), (3, false));
     }
@@ -164,7 +167,10 @@ mod tests {
         mirrored[1].1 = BatchOutcome::Aborted;
         mirrored[2].1 = BatchOutcome::Withheld;
         mirrored[3].0.header.partition = ORDER_PARTITION;
-        assert_eq!(select_batches(&mut repair, mirrored, |_| Some(Default::default())), frames[..1]);
+        assert_eq!(
+            select_batches(&Catalog::default(), &mut repair, mirrored, |_| Some(Default::default())),
+            frames[..1]
+        );
         let [row] = &repair.lanes[..] else { panic!("{repair:?}") };
         assert_eq!((row.mirror_events, row.withheld_mirror_events), (1, 1));
         assert_eq!(repair.reordered_streams, [1_u64]);
@@ -178,12 +184,15 @@ mod tests {
         frames[1].header.stream = StreamId(9);
         repair.set_phase(Phase::Mirrors);
         let mirrored = [frames[0].clone(), frames[1].clone(), checkpoint(&frames[2..])];
-        assert_eq!(select_batches(&mut repair, committed(&mirrored), name), frames[..1]);
+        assert_eq!(select_batches(&Catalog::default(), &mut repair, committed(&mirrored), name), frames[..1]);
 
         frames[4].header.stream = StreamId(2);
         frames[5].header.base_offset = Offset::ZERO.advanced_to_era(1);
         repair.set_phase(Phase::Origin);
-        assert_eq!(select_batches(&mut repair, committed(&frames[2..6]), name), frames[2..4]);
+        assert_eq!(
+            select_batches(&Catalog::default(), &mut repair, committed(&frames[2..6]), name),
+            frames[2..4]
+        );
         let [row] = &repair.lanes[..] else { panic!("{repair:?}") };
         assert_eq!((row.mirror_events, row.origin_events, row.has_deleted_events), (1, 2, true));
     }

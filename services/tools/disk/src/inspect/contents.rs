@@ -189,8 +189,10 @@ impl VolumeContents {
                 shard.first_seq = header.seq;
             }
             if header.kind == FrameKind::Events {
-                let lane_contents =
-                    self.lanes.entry(header.lane()).or_insert(LaneContents::empty_at_base_offset(header));
+                let lane_contents = self
+                    .lanes
+                    .entry(header.stored_lane())
+                    .or_insert(LaneContents::empty_at_base_offset(header));
                 (lane_contents.start_offset, lane_contents.end_offset) = (
                     lane_contents.start_offset.min(header.base_offset),
                     lane_contents.end_offset.max(header.next_offset()),
@@ -214,7 +216,7 @@ impl VolumeContents {
         if header.kind != FrameKind::Events {
             return;
         }
-        let lane = header.lane();
+        let lane = header.stored_lane();
         let lane_contents = self.lanes.entry(lane).or_insert(LaneContents::empty_at_base_offset(header));
         // Track the frame for a possible truncation only if it is not yet applied. Applied frames are committed and
         // are never truncated.

@@ -56,10 +56,13 @@ impl LogDifference {
             {
                 is_aborted.clear();
             }
-            let content = if header.kind != FrameKind::Events || header.partition == ORDER_PARTITION {
+            let content = if header.kind != FrameKind::Events
+                || header.is_gap()
+                || header.lane().partition == ORDER_PARTITION
+            {
                 FrameContent::Other
             } else if let Some(batch) = BatchView::new(&payload).ok().filter(BatchView::is_transactional) {
-                let is_aborted = is_aborted.entry((header.lane(), batch.producer_id())).or_default();
+                let is_aborted = is_aborted.entry((header.stored_lane(), batch.producer_id())).or_default();
                 let marker = TransactionMarker::from_batch(&batch);
                 *is_aborted = marker.map_or(*is_aborted, |marker| !marker.is_committed);
                 match (*is_aborted, marker) {

@@ -30,6 +30,7 @@ use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
+use meridian_reads::generations::{check_call, has_whole_copy};
 use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, transaction_status_to_wire};
 use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEvents};
@@ -81,7 +82,9 @@ impl ReadServer {
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
     ) -> Result<(Admin, NodeId), ApiError> {
-        self.authenticate_with_validator(call, extensions, Region::validate_region_peer)
+        let (admin, node) =
+            self.authenticate_with_validator(call, extensions, Region::validate_region_peer)?;
+        check_call(&admin, call).map(|()| (admin, node))
     }
 
     /// Like `authenticate`, but accepts nodes of any region.
@@ -90,7 +93,9 @@ impl ReadServer {
         call: Option<&v1::ReadCall>,
         extensions: &Extensions,
     ) -> Result<(Admin, NodeId), ApiError> {
-        self.authenticate_with_validator(call, extensions, Region::validate_cluster_peer)
+        let (admin, node) =
+            self.authenticate_with_validator(call, extensions, Region::validate_cluster_peer)?;
+        check_call(&admin, call).map(|()| (admin, node))
     }
 
     fn authenticate_with_validator(
@@ -338,8 +343,14 @@ impl v1::read_service_server::ReadService for ReadServer {
         request: Request<v1::ReadExtentsRequest>,
     ) -> Result<Response<v1::ReadExtentsResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
-        if !may_read_stream(&admin, node, StreamId(request.stream_id)) {
+        let (admin, node) = self.authenticate_with_validator(
+            request.call.as_ref(),
+            &extensions,
+            Region::validate_cluster_peer,
+        )?;
+        if !may_read_stream(&admin, node, StreamId(request.stream_id))
+            || check_call(&admin, request.call.as_ref()).is_err()
+        {
             // Report the shards as not served here. An error would make the caller avoid this node for all streams.
             return Ok(Response::new(v1::ReadExtentsResponse {
                 barrier_partitions: 0,
@@ -347,8 +358,11 @@ impl v1::read_service_server::ReadService for ReadServer {
                 not_here: request.shards,
             }));
         }
-        let (served_shards, not_here) =
+        let (mut served_shards, mut not_here) =
             split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
+        let incomplete = served_shards
+            .extract_if(.., |shard| !has_whole_copy(&admin, StreamId(request.stream_id), *shard));
+        not_here.extend(incomplete.map(v1::ShardRef::from));
         let seek_time = request.time_ms.map(Timestamp);
         let lookup = admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time);
         let extents = unless_loading(pin!(lookup)).await?;
@@ -374,6 +388,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         }
         let streams = request.stream_ids.into_iter().map(StreamId).collect();
         let ends = local_stored_ends(admin.reads(), streams, &shards).await?;
+        check_call(&admin, request.call.as_ref())?;
         let cursors = ends.iter().map(|cursor| cursor.to_bytes().into()).collect();
         Ok(Response::new(v1::ReadStoredEndsResponse { cursors }))
     }
@@ -402,7 +417,9 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (_, extensions, request) = request.into_parts();
         let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
         check_may_read_stream(&admin, node, StreamId(request.stream_id))?;
+        let call = request.call.clone();
         let response = admin.reads().handle_origin_ends(request).await?;
+        check_call(&admin, call.as_ref())?;
         response.map(Response::new).ok_or_else(|| Status::unimplemented("the stream's origin region runs Meridian 0.2.0, which cannot report the stream's end offsets to \
          other regions"))
     }
@@ -535,6 +552,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         let (admin, _) = self.authenticate(request.call.as_ref(), &extensions)?;
         let lane = parse_served_lane(&admin, request.lane.as_ref())?;
         let frame = admin.gateway().find_local_frame(lane, Offset(request.offset)).await?;
+        check_call(&admin, request.call.as_ref())?;
         let (seq, hlc) = frame.map_or((0, 0), |(seq, hlc)| (seq.0, hlc.0));
         Ok(Response::new(v1::FindFrameResponse { seq, hlc }))
     }

@@ -1,8 +1,9 @@
 //! Encrypts the users' content in the group state of a restricted stream: error texts, key hashes and commit metadata.
 //!
 //! Group state is mirrored to all of the tenant's regions, but a content key is a row in the stream's own shards. The
-//! row's key is 8 ‖ key ID, and its value is the ID (8 bytes) ‖ the secret (32 bytes). A ciphertext is the ID followed by
-//! the output of AES-256-GCM-SIV (RFC 8452), for which a repeated nonce reveals only whether two plaintexts are equal.
+//! row's key is 8 ‖ stream ID ‖ key ID, and its value is the key ID (8 bytes) ‖ the secret (32 bytes). A ciphertext is the
+//! key ID followed by the output of AES-256-GCM-SIV (RFC 8452), for which a repeated nonce reveals only
+//! whether two plaintexts are equal.
 
 use std::fmt;
 
@@ -11,6 +12,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use meridian_storage::StateRow;
+use meridian_types::StreamId;
 use meridian_wire::{Message as _, v1};
 
 pub const CONTENT_KEY_ROW_PREFIX: [u8; 1] = [8];
@@ -24,6 +26,11 @@ const ENCRYPTED_NOTE_MARKER: &str = "\u{2}enc1\u{2}";
 /// Equal notes have equal ciphertexts, so that a repeated commit writes nothing.
 const NOTE_NONCE: u64 = 0;
 
+/// Returns the start of the row keys of a stream's content keys. Streams that share shards can part, so they share no key.
+pub fn content_key_prefix(stream: StreamId) -> Vec<u8> {
+    [&CONTENT_KEY_ROW_PREFIX[..], &stream.0.to_be_bytes()[..]].concat()
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContentKeyId([u8; KEY_ID_BYTES]);
 
@@ -33,8 +40,8 @@ impl ContentKeyId {
         ciphertext.first_chunk::<KEY_ID_BYTES>().copied().map(Self)
     }
 
-    pub fn row_key(self) -> Vec<u8> {
-        [&CONTENT_KEY_ROW_PREFIX[..], &self.0[..]].concat()
+    pub fn row_key(self, stream: StreamId) -> Vec<u8> {
+        [&content_key_prefix(stream)[..], &self.0[..]].concat()
     }
 }
 
@@ -61,8 +68,11 @@ impl ContentKey {
         Some(Self::new(*id, secret.try_into().ok()?))
     }
 
-    pub fn to_row(&self) -> StateRow {
-        StateRow { key: self.id.row_key().into(), value: [&self.id.0[..], &self.secret[..]].concat().into() }
+    pub fn to_row(&self, stream: StreamId) -> StateRow {
+        StateRow {
+            key: self.id.row_key(stream).into(),
+            value: [&self.id.0[..], &self.secret[..]].concat().into(),
+        }
     }
 
     fn cipher(&self, nonce: u64) -> (LessSafeKey, Nonce) {
@@ -170,8 +180,8 @@ mod tests {
 
     #[test]
     fn encoding_is_stable() {
-        let row = key().to_row();
-        assert_eq!(row.key[..], [8, 1, 1, 1, 1, 1, 1, 1, 1]);
+        let row = key().to_row(StreamId(5));
+        assert_eq!(row.key[..], [8, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 1, 1, 1, 1, 1, 1]);
         assert_eq!(row.value.to_vec(), [vec![1_u8; 8], vec![2; 32]].concat());
         let key = ContentKey::from_row_value(&row.value).unwrap();
 

@@ -39,5 +39,5 @@ pub async fn publish_system_events(
     let ack =
         gateway.wait_for_ack(&mut queued).await?.map_err(|reject| publish_error_to_api(reject.into()))?;
     gateway.finish_acknowledged_publish(&queued, Ok(ack)).await?;
-    Ok(gateway.frame_position(&ack))
+    Ok(gateway.frame_position(&ack, queued.shard()))
 }

@@ -14,11 +14,12 @@ use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_coordination::content_key::{
-    CONTENT_KEY_ROW_PREFIX, ContentKey, ContentKeyId, client_metadata, decrypt_note, key_id_of_note,
+    ContentKey, ContentKeyId, client_metadata, content_key_prefix, decrypt_note, key_id_of_note,
 };
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::unencrypted::{content_row_prefixes, has_unencrypted_content};
 use meridian_metadata::catalog::{FeatureLevel, ShardSetMembership, StreamRow};
+use meridian_reads::generations::{ReadGeneration, moved_error};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, scan_rows_on};
 use meridian_reads::residency::{first_shard_in_range, stores_stream};
 use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
@@ -41,7 +42,11 @@ const ROWS_PER_SCAN_PAGE: usize = 500;
 /// Returns the shards that can hold a stream's keys: one for each origin.
 fn key_shards(manager: &GroupManager, stream: &StreamRow) -> Vec<ShardId> {
     let (catalog, no) = (manager.catalog().state(), first_shard_in_range(stream.shard_set_shards));
-    catalog.origins_of(stream).map(|origin| ShardId { origin, no }).collect()
+    catalog
+        .origins_of(stream)
+        .filter(|origin| stream.custodian(*origin) == *origin)
+        .map(|origin| ShardId { origin, no })
+        .collect()
 }
 
 fn key_query(key_prefix: Vec<u8>) -> StateRowQuery {
@@ -63,17 +68,17 @@ pub(crate) async fn handle_content_key_request(
     let shard = coordinator.shard_leader.id;
     let (row, is_copied) = if copy.is_empty() {
         wait_until_commits_applied(&coordinator.shard_leader).await?;
-        let query = key_query(CONTENT_KEY_ROW_PREFIX.to_vec());
+        let query = key_query(content_key_prefix(id.stream));
         if let Some(key) = first_key(manager.reads().read_local_rows(vec![shard], query).await?) {
-            return Ok(key.to_row().value);
+            return Ok(key.to_row(id.stream).value);
         }
-        let row = ContentKey::new(rand::random(), rand::random()).to_row();
+        let row = ContentKey::new(rand::random(), rand::random()).to_row(id.stream);
         let is_copied = copy_to_other_regions(manager, id, shard, row.value.clone()).boxed().await;
         (row, is_copied)
     } else {
         let key =
             ContentKey::from_row_value(copy).ok_or_else(|| invalid_argument("malformed content key"))?;
-        (key.to_row(), false)
+        (key.to_row(id.stream), false)
     };
     // A draining region may already have been found drained, and would then erase the only copy.
     if !is_copied && !is_active_member(manager, shard.origin.region, shard.no) {
@@ -84,9 +89,27 @@ pub(crate) async fn handle_content_key_request(
         );
         return Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY));
     }
+    Box::pin(check_keys_are_writable(manager, id.stream, shard)).await?;
     let ticket = coordinator.row_writer.enqueue(vec![row.clone()]);
     coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)?;
+    Box::pin(check_keys_are_writable(manager, id.stream, shard)).await?;
     Ok(row.value)
+}
+
+/// Fails if a move may already have copied the stream's keys from `shard`.
+async fn check_keys_are_writable(
+    manager: &GroupManager,
+    stream: StreamId,
+    shard: ShardId,
+) -> Result<(), ApiError> {
+    let reads = manager.reads();
+    let generation = ReadGeneration::of_local_shards(reads, stream, &[shard])?;
+    generation.confirm(reads, vec![shard]).await?;
+    if manager.catalog().state().moves().is_switching(stream) {
+        Err(moved_error(stream))
+    } else {
+        generation.check(reads)
+    }
 }
 
 fn is_active_member(manager: &GroupManager, region: RegionId, no: ShardNo) -> bool {
@@ -131,7 +154,7 @@ pub(crate) fn encryption_key<'a>(
             return Ok(None);
         }
         manager.check_stores_stream(stream)?;
-        let query = key_query(CONTENT_KEY_ROW_PREFIX.to_vec());
+        let query = key_query(content_key_prefix(id.stream));
         if let Some(key) =
             first_key(Box::pin(manager.reads().read_rows(key_shards(manager, stream), &query)).await?)
         {
@@ -181,7 +204,8 @@ async fn find_key(
     id: ContentKeyId,
 ) -> Result<KeyLookup, ApiError> {
     manager.check_stores_stream(stream)?;
-    let (reads, shards, query) = (manager.reads(), key_shards(manager, stream), key_query(id.row_key()));
+    let (reads, shards, query) =
+        (manager.reads(), key_shards(manager, stream), key_query(id.row_key(stream.id)));
     if let Some(key) = first_key(Box::pin(reads.read_rows(shards.clone(), &query)).await?) {
         return Ok(KeyLookup::Local(key));
     }
@@ -191,7 +215,9 @@ async fn find_key(
     unread_shards.retain(|shard| !manager.region().readable_replicas(*shard).replica_set_members.is_empty());
     let leaders = Box::pin(log_ends_in(reads, local, &unread_shards, SURVEY_TIMEOUT)).await.leaders;
     for (shard, leader) in leaders {
-        let Ok(rows) = Box::pin(scan_rows_on(reads, leader, shard, id.row_key())).await else { continue };
+        let Ok(rows) = Box::pin(scan_rows_on(reads, leader, shard, id.row_key(stream.id))).await else {
+            continue;
+        };
         if let Some(key) = first_key(vec![(shard, rows)]) {
             return Ok(KeyLookup::Local(key));
         }
@@ -217,6 +243,9 @@ async fn find_key(
         );
         return Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY));
     }
+    // The key may be in shards to which the stream has moved. An isolated region must continue without knowing.
+    let _ = Box::pin(manager.catalog().read_barrier_failing_on_outage()).await;
+    ReadGeneration::of(stream).check(reads)?;
     Ok(if silent_node_count == 0 { KeyLookup::Lost } else { KeyLookup::Unreachable })
 }
 
@@ -224,12 +253,13 @@ pub(crate) fn key_id_of_job_row(row: &StateRow) -> Option<ContentKeyId> {
     ContentKeyId::of_ciphertext(&v1::StoredJobs::decode(&row.value[..]).ok()?.encrypted_content)
 }
 
-/// Whether this region has left a stream for good.
+/// Whether this region has left a stream.
 pub(crate) fn has_erased_keys(manager: &GroupManager, stream: StreamId) -> bool {
     let (catalog, region) = (manager.catalog().state(), manager.shard_host().local_origin().region);
-    catalog
-        .stream(stream)
-        .is_some_and(|row| catalog.must_erase_shard(region, first_shard_in_range(row.shard_set_shards)))
+    catalog.stream(stream).is_some_and(|row| {
+        catalog.must_erase_shard(region, row.first_shard())
+            || (row.generation() > 0 && !stores_stream(&catalog, region, row))
+    })
 }
 
 /// Whether this region stores every surviving key of a group's rows, so that the group's old region may be switched off
@@ -241,7 +271,7 @@ pub(crate) fn has_keys_of_group<'a>(
 ) -> BoxFuture<'a, Result<bool, ApiError>> {
     async move {
         let stream = manager.catalog().state().stream(id.stream).cloned().ok_or_else(not_leader_error)?;
-        if stream.shard_set_shards.is_none() {
+        if stream.shard_set_shards.is_none() && stream.generation() == 0 {
             return Ok(true);
         }
         let mut key_ids = BTreeSet::<ContentKeyId>::new();

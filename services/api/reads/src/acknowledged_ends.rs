@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::confirmation::confirm_batch;
 use crate::extents::{StoredLaneExtent, extent_from_wire};
+use crate::generations::ReadGeneration;
 use crate::reads::ReadRouter;
 use crate::visibility::{domain_term, started_domain};
 
@@ -115,7 +116,7 @@ async fn confirmed_ends(
         for extent in Box::pin(extents_in_home(reads, row.id, home.origin)).await? {
             let (lane, offset) = (extent.lane, extent.end_offset);
             if !was_placing && offset > home.ordered_end(lane.partition, lane.origin) {
-                let frame = (extent.visibility?.last_seq, Hlc::ZERO);
+                let frame = (catalog.shard_of(lane)?, extent.visibility?.last_seq, Hlc::ZERO);
                 confirm_batch(reads, lane, Offset(offset.0 - 1), frame, deadline).await.ok()?;
             }
             ends.push(LaneEnd { lane, offset, last_stable_offset: Some(extent.last_stable_offset) });
@@ -131,6 +132,7 @@ async fn confirmed_ends(
     if confirmed.is_none()
         || (was_placing && !is_placing(&reads.catalog().state()))
         || barrier.is_err()
+        || ReadGeneration::of(row).check(reads).is_err()
         || domain_term(&reads.catalog().state(), row.id) != domain_term(catalog, row.id)
     {
         return None;

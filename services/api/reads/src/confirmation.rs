@@ -111,7 +111,7 @@ pub async fn confirm_batch(
     node: &NodeContext,
     lane: Lane,
     offset: Offset,
-    (seq, hlc): (Seq, Hlc),
+    (shard, seq, hlc): (ShardId, Seq, Hlc),
     deadline: Instant,
 ) -> Result<(), Unconfirmed> {
     let catalog = node.catalog().state();
@@ -119,7 +119,6 @@ pub async fn confirm_batch(
         return Ok(());
     }
     let tenant = catalog.domain_of(lane.stream).ok_or(Unconfirmed::HomeMoved)?.tenant;
-    let shard = catalog.shard_of(lane).ok_or(Unconfirmed::HomeMoved)?;
     wait_until(node, tenant, (shard, seq), (seq, hlc), deadline, |catalog, domain| {
         match catalog.homes().get(lane.stream) {
             // The domain's first cut decides whether an ordered stream keeps the batch.

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::extents::{StoredLaneExtent, extents_from_wire};
 use crate::gather::{SHARD_QUERY_TIMEOUT, parse_unserved_shards};
+use crate::generations::ReadGeneration;
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
 
@@ -40,8 +41,9 @@ impl ReadRouter {
         mut pending_shards: BTreeSet<ShardId>,
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let deadline = Instant::now() + SHARD_QUERY_TIMEOUT;
-        let mut extents = Vec::new();
+        let (generation, mut extents) = (ReadGeneration::current(self, stream), Vec::new());
         loop {
+            generation.check(self)?;
             let mut shards_by_leader: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
             for &shard in &pending_shards {
                 match self.region().leader_location(shard) {
@@ -106,7 +108,11 @@ impl ReadRouter {
         let extents = if led_shards.is_empty() {
             Vec::new()
         } else {
-            self.local_lane_extents(stream, led_shards, None).await?
+            let generation = ReadGeneration::current(self, stream);
+            let extents = self.local_lane_extents(stream, led_shards.clone(), None).await?;
+            // After a move, other shards acknowledge events past these ends.
+            Box::pin(generation.confirm(self, led_shards)).await?;
+            extents
         };
         Ok((extents, unconfirmed_shards))
     }

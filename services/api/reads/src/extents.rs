@@ -9,6 +9,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::bucket::errors::is_tier_error;
 use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses, parse_unserved_shards};
+use crate::generations::ReadGeneration;
 use crate::lane_read::is_complete;
 use crate::open_transactions::awaits_domain;
 use crate::peers::PeerError;
@@ -204,6 +205,7 @@ impl ReadRouter {
         time: Option<Timestamp>,
         timeout: Duration,
     ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
+        let generation = ReadGeneration::current(self, stream);
         let query_local = |shards| self.local_lane_extents(stream, shards, time);
         let query_remote = |node, shards: Vec<ShardId>| async move {
             let response = self.peers().lane_extents(node, stream, &shards, time.map(|time| time.0)).await?;
@@ -212,7 +214,8 @@ impl ReadRouter {
                 parse_unserved_shards(&response.not_here),
             ))
         };
-        self.gather_from_shards(shards, timeout, query_local, query_remote).await
+        let gathered = self.gather_from_shards(shards, timeout, query_local, query_remote).await;
+        generation.check(self).and(gathered)
     }
 }
 

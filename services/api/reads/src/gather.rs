@@ -50,13 +50,12 @@ impl ReadRouter {
     /// Returns the shards of a stream's partitions, for all origins. Empty if this region does not store the stream.
     pub fn shards_of_stream(&self, row: &StreamRow) -> BTreeSet<ShardId> {
         let state = self.catalog().state();
-        let ranges = state
-            .origins_of(row)
-            .filter_map(|origin| Some((origin, state.shard_range(origin, row.shard_set_shards)?)));
-        let shards = ranges.flat_map(|(origin, range)| {
-            let partitions = (0..row.settings.partitions).map(Partition);
-            partitions.map(move |partition| ShardId { origin, no: range.shard_of(row.id, partition) })
-        });
+        // The stream may have moved since the caller looked it up.
+        let placed = state.stream(row.id).map_or(row, |current| &**current);
+        let lanes = state
+            .origins_of(placed)
+            .flat_map(|origin| (0..row.settings.partitions).map(move |no| (origin, Partition(no))));
+        let shards = lanes.filter_map(|(origin, partition)| state.shard_of_row(placed, origin, partition));
         let local_region = self.shard_host().local_origin().region;
         shards.filter(|shard| state.may_store_shard(local_region, shard.no)).collect()
     }

@@ -9,6 +9,7 @@ use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier};
 use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, ShardId};
 use meridian_wire::ApiError;
 
+use crate::generations::ReadGeneration;
 use crate::log_ends::{extents_on, scan_rows_on};
 use crate::read_source::{ReadSource, choose_read_source};
 use crate::reads::ReadRouter;
@@ -23,7 +24,7 @@ pub fn uses_barriers(reads: &ReadRouter, row: &StreamRow) -> bool {
 /// Whether an origin has not been restored or removed, and has not left the stream's regions. It may be down.
 pub fn can_still_write(reads: &ReadRouter, row: &StreamRow, origin: Origin) -> bool {
     let (catalog, lane) = (reads.catalog().state(), Lane { stream: row.id, partition: Partition(0), origin });
-    reads.has_live_origin(lane) && catalog.shard_of(lane).is_some_and(|shard| !catalog.shard_has_ended(shard))
+    reads.has_live_origin(lane) && catalog.shard_of(lane).is_some() && !catalog.lane_has_ended(lane)
 }
 
 /// The barriers of one stream that a reader has found. Excludes origins that can no longer write, whose events before a
@@ -132,9 +133,11 @@ impl KnownBarriers {
             ReadSource::Peer(node) => node,
             ReadSource::Unavailable => return Err(reads.shard_unreachable_error(shard)),
         };
+        let generation = ReadGeneration::current(reads, row.id);
         let extents = Box::pin(extents_on(reads, node, shard, row.id)).await?;
         let rows =
             Box::pin(scan_rows_on(reads, node, shard, BarrierRowKind::Barrier.stream_prefix(row.id))).await?;
+        generation.check(reads)?;
         let mut has_changed = false;
         for barrier in rows.iter().filter_map(PartitionBarrier::from_row) {
             self.counts_by_shard.insert(shard, barrier.partition_count());

@@ -16,6 +16,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::generations::ReadGeneration;
 use crate::local_replicas::run_blocking;
 use crate::open_transactions::list_open_transactions;
 use crate::reads::ReadRouter;
@@ -30,6 +31,16 @@ const LAGGING_REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Queries the index of this node's replica.
 pub async fn query_local_lane_index(
+    reads: &ReadRouter,
+    lane: Lane,
+    request: &v1::ReadLaneIndexRequest,
+) -> Result<v1::ReadLaneIndexResponse, ApiError> {
+    let generation = ReadGeneration::of_local_lane(reads, lane)?;
+    let response = query_active_generation(reads, lane, request).await;
+    generation.check(reads).and(response)
+}
+
+async fn query_active_generation(
     reads: &ReadRouter,
     lane: Lane,
     request: &v1::ReadLaneIndexRequest,
@@ -156,7 +167,8 @@ async fn answer_producer_lookups(reads: ReadRouter, next_warning: &Mutex<Instant
 /// would receive them as well as their retries, because only late copies are hidden.
 fn check_missing_events_are_gone(reads: &ReadRouter, lane: Lane, cut: Offset) -> Result<(), ApiError> {
     let catalog = reads.catalog().state();
-    if reads.shard_of(lane).is_none_or(|shard| catalog.shard_has_ended(shard))
+    if catalog.shard_of(lane).is_none()
+        || catalog.lane_has_ended(lane)
         || cut.era() < catalog.era_of(lane)
         || cut <= reads.first_untrimmed_offset(lane)
     {
@@ -179,13 +191,16 @@ async fn look_up_producer(
     filter: &ProducerBatchFilter,
 ) -> Result<LaneProducerState, ApiError> {
     let unknown = LaneProducerState { origin: lane.origin, state: None, is_complete: false };
+    let generation = ReadGeneration::current(reads, lane.stream);
     let shards = reads
         .catalog()
         .state()
         .stream(lane.stream)
         .map(|row| reads.shards_of_stream(row))
         .unwrap_or_default();
-    let Some(shard) = reads.shard_of(lane).filter(|shard| shards.contains(shard)) else { return Ok(unknown) };
+    let Some(shard) = reads.shard_of(lane).filter(|shard| shards.contains(shard)) else {
+        return generation.check(reads).map(|()| unknown);
+    };
     let request = &v1::ReadLaneIndexRequest {
         producer_id: Some(id.0),
         producer_epoch: filter.epoch.0.into(),

@@ -89,8 +89,9 @@ impl LaneWatch {
         let mut progress_rx = shard.watch_progress();
         let progress = progress_rx.borrow_and_update().clone();
         let (catalog, applied) = (self.node.catalog().state(), (progress.applied_seq, progress.applied_hlc));
-        let seq =
-            after.unwrap_or_else(|| visible_seq(&self.node, &catalog, self.stream, shard.id, applied.0));
+        let seq = after
+            .map(|seq| seq.min(applied.0))
+            .unwrap_or_else(|| visible_seq(&self.node, &catalog, self.stream, shard.id, applied.0));
         let reported = if seq == applied.0 { applied } else { (seq, Hlc::ZERO) };
         let term = domain_term(&catalog, self.stream);
         self.shards.insert(shard.id, WatchedShard { applied, checked_seq: applied.0, reported, term });

@@ -16,6 +16,7 @@ use meridian_wire::ApiError;
 pub use crate::blocking::run_blocking;
 use crate::compaction_progress::LanePurge;
 use crate::extents::StoredLaneExtent;
+use crate::generations::ReadGeneration;
 use crate::lane_read::{LaneBatch, damaged_batch_error, is_complete, is_gap_marker};
 use crate::local_batches::{
     abort_quarantined_batches, clip_before, expand_batches, stored_batch, transactional_producer_id,
@@ -35,6 +36,7 @@ impl ReadRouter {
         shards: Vec<ShardId>,
         time: Option<Timestamp>,
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
+        let generation = ReadGeneration::of_local_shards(self, stream, &shards)?;
         let (reads, reader) = (self.clone(), self.shard_host().reader());
         let extents = run_blocking(move || {
             let (lanes, catalog, mut extents) =
@@ -87,8 +89,12 @@ impl ReadRouter {
             }
             Ok(extents)
         })
-        .await?;
-        if has_bucket(self) { extend_extents(self, stream, extents, time).boxed().await } else { Ok(extents) }
+        .await;
+        let extents = match extents {
+            Ok(extents) if has_bucket(self) => extend_extents(self, stream, extents, time).boxed().await,
+            extents => extents,
+        };
+        generation.check(self).and(extents)
     }
 
     /// Reads consecutive visible batches of a lane from the local replica, or else from the bucket. Also returns the
@@ -125,6 +131,17 @@ impl ReadRouter {
 
     /// Like [`Self::read_stored`], but evicted batches are a gap.
     pub async fn read_volume(
+        &self,
+        lane: Lane,
+        from: Offset,
+        limit: usize,
+    ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
+        let generation = ReadGeneration::of_local_lane(self, lane)?;
+        let read = self.read_active_generation(lane, from, limit).await;
+        generation.check(self).and(read)
+    }
+
+    async fn read_active_generation(
         &self,
         lane: Lane,
         from: Offset,
@@ -192,9 +209,7 @@ impl ReadRouter {
             return Ok((Vec::from_iter(filler), end));
         }
         let last_base_offset = lane_read.frames.last().map(|frame| frame.header.base_offset);
-        lane_read
-            .frames
-            .retain(|frame| frame.header.event_hlc() == frame.header.hlc || !is_gap_marker(&frame.payload));
+        lane_read.frames.retain(|frame| !frame.header.is_restored() || !is_gap_marker(&frame.payload));
         if let Some(marker_offset) = last_base_offset.filter(|_| lane_read.frames.is_empty()) {
             return Ok((vec![LaneBatch::gap_before(marker_offset.plus(1))], end));
         }

@@ -13,6 +13,7 @@ use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::extents::{StoredLaneExtent, extents_from_wire};
+use crate::generations::ReadGeneration;
 use crate::local_replicas::run_blocking;
 use crate::reads::ReadRouter;
 use crate::state_rows::StateRowQuery;
@@ -187,6 +188,14 @@ pub async fn local_stored_ends(
         None => Ok(()),
     };
     check_served()?;
+    let (catalog, mut generations) = (reads.catalog().state(), Vec::new());
+    for &stream in &streams {
+        let copies: Vec<ShardId> = match catalog.stream(stream).filter(|row| row.generation() > 0) {
+            Some(row) => reads.shards_of_stream(row).intersection(&wanted).copied().collect(),
+            None => Vec::new(),
+        };
+        generations.push(ReadGeneration::of_local_shards(reads, stream, &copies)?);
+    }
     let cursors = run_blocking(move || {
         let mut cursors = Vec::new();
         for stream in streams {
@@ -203,6 +212,7 @@ pub async fn local_stored_ends(
     .await?;
     // A replica that was removed during the scan would look empty.
     check_served()?;
+    generations.into_iter().try_for_each(|generation| generation.check(reads))?;
     Ok(cursors)
 }
 

@@ -231,7 +231,9 @@ impl ReadRouter {
                 .flat_map(ShardRange::iter);
             origin_shards.extend(numbers.map(|no| ShardId { origin, no }));
         }
-        let extents = self.leader_confirmed_extents(stream, origin_shards).await?;
+        let mut extents = self.leader_confirmed_extents(stream, origin_shards).await?;
+        // The shards can also store adopted lanes.
+        extents.retain(|extent| extent.lane.origin == origin);
         let mut lane_ends = Cursor::start(stream);
         for extent in &extents {
             // If an open transaction blocks the lane, report an end offset just after the transaction's first event. A

@@ -23,7 +23,9 @@ use crate::bucket::bucket_wait::wait_for_bucket;
 use crate::bucket::errors::{is_loading_error, is_tier_error};
 use crate::compaction_progress::LanePurge;
 use crate::digest_progress::{DigestPartIndex, DigestProgress};
+use crate::generations::call_header;
 use crate::lane_read::{LaneBatch, transaction_status_from_wire};
+pub use crate::lane_updates::LaneUpdates;
 use crate::reads::ReadRouter;
 use meridian_transport::call_limits::MAX_MESSAGE_BYTES;
 use meridian_types::RegionId;
@@ -91,7 +93,7 @@ impl PeerReadClient<'_> {
     }
 
     fn call_header(self, node: NodeId) -> Option<v1::ReadCall> {
-        Some(v1::ReadCall { from: Some(self.0.local_node().to_hello()), to_node: node.0 })
+        call_header(self.0, node.0, &[])
     }
 
     /// Awaits `response`, but gives up if `node` stops sending heartbeats. A node in another region sends no heartbeats
@@ -171,8 +173,10 @@ impl PeerReadClient<'_> {
         max_bytes: u64,
         includes_stale_values: bool,
     ) -> Result<(Vec<LaneBatch>, Offset, bool), PeerError> {
+        // Any generation has the same events, but a node reports new ones only for its own.
+        let watched_stream = (!self.0.is_node_in_other_region(node)).then_some(lane.stream);
         let request = v1::ReadLaneRequest {
-            call: self.call_header(node),
+            call: call_header(self.0, node.0, watched_stream.as_slice()),
             lane: Some(lane.into()),
             from: from.0,
             max_bytes,
@@ -224,8 +228,11 @@ impl PeerReadClient<'_> {
         lane: Lane,
         offset: Offset,
     ) -> Result<Option<(Seq, Hlc)>, PeerError> {
-        let request =
-            v1::FindFrameRequest { call: self.call_header(node), lane: Some(lane.into()), offset: offset.0 };
+        let request = v1::FindFrameRequest {
+            call: call_header(self.0, node.0, &[lane.stream]),
+            lane: Some(lane.into()),
+            offset: offset.0,
+        };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.find_frame(request).await?.into_inner()) });
         let frame = self.await_unless_unreachable(node, response).await?;
@@ -257,7 +264,7 @@ impl PeerReadClient<'_> {
     ) -> Result<v1::ReadLaneIndexResponse, PeerError> {
         let (time_ms, with_producers) = (query.time_ms, query.with_producers);
         let request = v1::ReadLaneIndexRequest {
-            call: self.call_header(node),
+            call: call_header(self.0, node.0, &[lane.stream]),
             lane: Some(lane.into()),
             time_ms,
             with_producers,
@@ -323,7 +330,7 @@ impl PeerReadClient<'_> {
         shards: &[ShardId],
     ) -> Result<v1::ReadStoredEndsResponse, PeerError> {
         let request = v1::ReadStoredEndsRequest {
-            call: self.call_header(node),
+            call: call_header(self.0, node.0, streams),
             stream_ids: streams.iter().map(|stream| stream.0).collect(),
             shards: shards.iter().map(|shard| (*shard).into()).collect(),
         };
@@ -341,7 +348,7 @@ impl PeerReadClient<'_> {
         time_ms: Option<u64>,
     ) -> Result<v1::ReadExtentsResponse, PeerError> {
         let request = v1::ReadExtentsRequest {
-            call: self.call_header(node),
+            call: call_header(self.0, node.0, &[stream]),
             stream_id: stream.0,
             shards: shards.iter().map(|shard| (*shard).into()).collect(),
             time_ms,
@@ -366,7 +373,11 @@ impl PeerReadClient<'_> {
         shards: &[ShardId],
     ) -> Result<v1::ReadExtentsResponse, PeerError> {
         let shards = shards.iter().map(|shard| (*shard).into()).collect();
-        let request = v1::ReadLatestRequest { call: self.call_header(node), stream_id: stream.0, shards };
+        let request = v1::ReadLatestRequest {
+            call: call_header(self.0, node.0, &[stream]),
+            stream_id: stream.0,
+            shards,
+        };
         let mut client = self.client(node)?;
         let response = with_timeout(async { Ok(client.read_latest(request).await?.into_inner()) });
         self.await_unless_unreachable(node, response).await
@@ -379,7 +390,10 @@ impl PeerReadClient<'_> {
         node: NodeId,
         query: &v1::ReadOriginEndsRequest,
     ) -> Result<Option<v1::ReadOriginEndsResponse>, PeerError> {
-        let request = v1::ReadOriginEndsRequest { call: self.call_header(node), ..*query };
+        let request = v1::ReadOriginEndsRequest {
+            call: call_header(self.0, node.0, &[StreamId(query.stream_id)]),
+            ..*query
+        };
         let mut client = self.client(node)?;
         match with_timeout(client.read_origin_ends(request)).await {
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
@@ -721,41 +735,6 @@ where
 async fn with_timeout<T>(response: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     let timeout_error = |_| Err(Status::unavailable("timed out waiting for a response"));
     tokio::time::timeout(RESPONSE_TIMEOUT, response).await.unwrap_or_else(timeout_error)
-}
-
-/// Pending updates from a node whose lanes are being watched. Updates are merged, so their total size is bounded by the
-/// number of lanes.
-#[derive(Debug, Default)]
-pub struct LaneUpdates {
-    /// Shards that the node has confirmed that it serves. Any lane of these shards may have new events, even if the
-    /// lane is not in `appended_lanes`.
-    pub served_shards: BTreeSet<ShardId>,
-    /// Shards that the node does not serve.
-    pub unserved_shards: BTreeSet<ShardId>,
-    /// Lanes with new events.
-    pub appended_lanes: BTreeSet<Lane>,
-    /// Whether the connection was lost.
-    pub is_disconnected: bool,
-}
-
-impl LaneUpdates {
-    fn merge(&mut self, response: &v1::WatchLanesResponse) -> Result<(), Status> {
-        let to_status = |error: meridian_wire::WireError| Status::from(ApiError::from(error));
-        for shard in &response.here {
-            let shard = ShardId::try_from(shard).map_err(to_status)?;
-            self.unserved_shards.remove(&shard);
-            self.served_shards.insert(shard);
-        }
-        for shard in &response.not_here {
-            let shard = ShardId::try_from(shard).map_err(to_status)?;
-            self.served_shards.remove(&shard);
-            self.unserved_shards.insert(shard);
-        }
-        for lane in &response.grown {
-            self.appended_lanes.insert(Lane::try_from(lane).map_err(to_status)?);
-        }
-        Ok(())
-    }
 }
 
 /// A lane watch on another node. Dropping it cancels the watch.

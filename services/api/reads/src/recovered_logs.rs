@@ -59,7 +59,10 @@ impl RecoveredLogs {
             if !is_restored(lane.origin) || catalog.homes().get(row.id).is_some() {
                 continue;
             }
-            let Some(shard) = reads.shard_of(lane) else { continue };
+            // A custodian has all the incarnations that a move has copied.
+            let Some(shard) = reads.shard_of(lane).filter(|shard| shard.origin == lane.origin) else {
+                continue;
+            };
             if self.ready_shards.contains(&(shard, row.settings.partitions)) {
                 continue;
             }

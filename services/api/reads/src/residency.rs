@@ -64,6 +64,7 @@ pub async fn extents_on_this_node(
             catalog.shard_range(origin, stream.shard_set_shards).into_iter().flat_map(ShardRange::iter);
         shards.extend(numbers.map(|no| ShardId { origin, no }));
     }
+    shards.retain(|shard| crate::generations::has_whole_copy(reads, stream.id, *shard));
     reads.local_lane_extents(stream.id, shards, None).await
 }
 

@@ -112,7 +112,8 @@ impl ReadLimit {
         }
         let ordered_end =
             catalog.homes().get(lane.stream)?.ordered_end(lane.partition, lane.origin).min(stored_end);
-        let home_shard = catalog.shard_of(lane).filter(|shard| shard.origin == domain.home);
+        let home_shard =
+            catalog.shard_of(lane).filter(|shard| shard.origin == domain.home && lane.origin == domain.home);
         let seq = home_shard.and_then(|shard| confirmed_seq(node, catalog, domain, shard));
         Some(Self {
             lane,

@@ -57,7 +57,7 @@ impl ProtocolSession {
         let shard = gateway.shard_host().local_shard_id(stream, partition, stream_row.shard_set_shards);
         let min_regions = gateway.required_regions(None, &stream_row)?;
         let require_regions = require_regions && min_regions > 1;
-        let publish_lock = self.0.publish_locks.lock().entry((stream, shard)).or_default().clone();
+        let publish_lock = self.0.publish_locks.lock().entry((stream, partition)).or_default().clone();
         // This is the first await and the lock is fair, so batches proceed in arrival order.
         let order_guard = publish_lock.lock().await;
         let under_replicated_frames = &self.0.shared_state.under_replicated_frames;
@@ -96,7 +96,8 @@ impl ProtocolSession {
         let mut queued_batch = gateway.enqueue_batch(ValidatedBatch { started_at, ..checked_batch }).await?;
         drop(order_guard);
         let result = gateway.wait_for_ack(&mut queued_batch).await?;
-        let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
+        let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack, queued_batch.shard()));
+        let origin = result.as_ref().ok().map(|ack| ack.lane.origin);
         let publish_result = gateway.finish_acknowledged_publish(&queued_batch, result).await?;
         let first_batch_ack =
             publish_result.first.ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
@@ -112,8 +113,8 @@ impl ProtocolSession {
         if catalog.homes().home_of_ordered_stream(stream).is_some() {
             return Ok(UNKNOWN_OFFSET);
         }
-        let Some((home, frame)) = catalog.homes().get(stream).zip(frame) else { return Ok(offset) };
-        Ok(home.stream_offset(partition, frame.shard.origin, offset).unwrap_or(UNKNOWN_OFFSET))
+        let Some((home, origin)) = catalog.homes().get(stream).zip(origin) else { return Ok(offset) };
+        Ok(home.stream_offset(partition, origin, offset).unwrap_or(UNKNOWN_OFFSET))
     }
 }
 

@@ -31,6 +31,7 @@ use meridian_reads::acknowledged_ends::acknowledged_extents;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
 use meridian_reads::gather::ShardQueryResponses;
+use meridian_reads::generations::ReadGeneration;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error, read_with_permit};
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::lane_watch::{LaneWatch, LanesWithNewEvents};
@@ -219,6 +220,8 @@ impl ProtocolSession {
             Err(error) => return fetches.iter().map(|_| Err(error.clone())).collect(),
         };
         let streams: BTreeSet<StreamId> = fetches.iter().map(|fetch| fetch.lane.stream).collect();
+        let generations: BTreeMap<StreamId, ReadGeneration> =
+            streams.iter().map(|id| (*id, ReadGeneration::current(gateway.reads(), *id))).collect();
         let stream_errors: BTreeMap<StreamId, ApiError> = streams
             .into_iter()
             .filter_map(|stream| {
@@ -244,6 +247,7 @@ impl ProtocolSession {
         let lane_bounds_for = |fetch: &LaneFetch| match stream_errors.get(&fetch.lane.stream) {
             Some(error) => Err(error.clone()),
             None => {
+                generations[&fetch.lane.stream].check(gateway.reads())?;
                 let bounds =
                     bounds_by_lane.get(&fetch.lane).cloned().unwrap_or_else(|| unreachable_error(fetch.lane));
                 bounds.map(|(start, stable, end)| {
@@ -564,6 +568,9 @@ async fn local_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane
         (gateway.reads().clone(), gateway.shard_host().reader(), lanes.clone());
     let bounds_future = run_blocking(move || {
         let read_lane_bounds = |lane: Lane| {
+            if let Err(error) = ReadGeneration::of_local_lane(&reads, lane) {
+                return Ok((lane, Err(error)));
+            }
             // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane_state(lane)? else { return Ok((lane, Ok(Default::default()))) };
             let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);
@@ -638,6 +645,7 @@ async fn current_lane_extents(
             gathered_extents
         };
     let extents = extents_by_lane(gathered_extents, |lane| gateway.reads().shard_of(lane), lanes);
+    ReadGeneration::of(stream_row).check(gateway.reads())?;
     // Check for gaps in this region's mirror before the reader's start position. The reader would otherwise skip those
     // events without notice.
     let is_affected_by_gap = |(lane, extent): &(Lane, StoredLaneExtent), missed: &Gap| {

@@ -16,7 +16,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_groups::manager::GroupManager;
 use meridian_metadata::catalog::{Catalog, StreamRow, TenantRow};
 use meridian_region::LeaderLocation;
-use meridian_types::{Lane, NodeId, Seq, ShardId, StreamId, StreamName, TenantId, TenantName};
+use meridian_types::{Lane, NodeId, Partition, Seq, ShardId, StreamId, StreamName, TenantId, TenantName};
 use meridian_wire::{ApiError, BoundedCodec, Reason, Rpc, v1};
 use parking_lot::Mutex;
 use tonic::Request;
@@ -184,8 +184,8 @@ pub(super) struct Inner {
     pub describe_call: AuthorizedCall,
     pub publish_call: AuthorizedCall,
     pub read_call: AuthorizedCall,
-    /// One lock per stream and shard, so that the session's batches are appended in arrival order.
-    pub publish_locks: Mutex<HashMap<(StreamId, ShardId), PublishLock>>,
+    /// One lock per partition, so that the session's batches are appended in arrival order.
+    pub publish_locks: Mutex<HashMap<(StreamId, Partition), PublishLock>>,
     /// For each lane, the applied seq of its shard when the lane was last read.
     pub last_read_seqs: Mutex<HashMap<Lane, Seq>>,
 }

@@ -148,7 +148,7 @@ impl<'a> LeaderLookup<'a> {
             // with an explanation, whereas clients would wait forever for an unknown topic.
             stream_writer_regions.retain(|writer| {
                 writer.origin == local_origin
-                    || state.shard_range(writer.origin, row.shard_set_shards).is_some()
+                    || state.shard_range(row.custodian(writer.origin), row.shard_set_shards).is_some()
             });
         }
         if let Some(home) = &home {

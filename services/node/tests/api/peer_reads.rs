@@ -35,7 +35,7 @@ pub async fn valid_read_call(node: &TestNode) -> v1::ReadCall {
         boot: 1,
         incarnation: 1,
     };
-    v1::ReadCall { from: Some(from), to_node: 1 }
+    v1::ReadCall { from: Some(from), to_node: 1, ..Default::default() }
 }
 
 fn all_shard_ids() -> Vec<ShardId> {

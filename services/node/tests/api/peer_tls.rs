@@ -200,7 +200,7 @@ async fn greeting_must_match_certificate() {
     let address_check_result =
         AddressServiceClient::new(node_two_channel.clone()).check_addresses(hello.clone()).await;
     assert_rejected("check_addresses", address_check_result.map(drop));
-    let call = Some(v1::ReadCall { from: Some(hello), to_node: 1 });
+    let call = Some(v1::ReadCall { from: Some(hello), to_node: 1, ..Default::default() });
     let read_request = v1::ReadExtentsRequest { call, ..v1::ReadExtentsRequest::default() };
     assert_rejected(
         "read",

@@ -31,10 +31,13 @@ use crate::publish::confirm::{confirm_reply, must_confirm_reply};
 use crate::publish::contract::{
     check_contract_inline, find_contract_violations, has_enforced_contract, report_contract_violations,
 };
+use crate::publish::errors::SUGGESTED_RETRY_DELAY;
+pub use crate::publish::errors::batch_error_to_api;
+pub(crate) use crate::publish::errors::publish_error_to_api;
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
 use crate::publish::route::{
-    HomeRoute, expired_lease_message, explain_missing_leader, has_lease_expired, home_route,
+    HomeRoute, expired_lease_message, explain_missing_leader, follow_move, has_lease_expired, home_route,
     transaction_outside_home_error,
 };
 use crate::publish::sent_batch::{SentBatchInfo, has_transactional_events};
@@ -42,13 +45,9 @@ use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
 
 const DEFAULT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
-const SUGGESTED_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a batch waits for its shard to elect a leader before the publish fails with NOT_LEADER.
 pub(super) const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Suggested delay before a client retries after NOT_LEADER. It is short because the node itself holds the retry until
-/// the election ends.
-const NOT_LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns the error for a shard queue that stayed full until the client's deadline.
 pub(crate) fn queue_full_error() -> ApiError {
@@ -97,6 +96,11 @@ pub struct QueuedBatch {
 }
 
 impl QueuedBatch {
+    /// The shard of this region to which the batch was routed.
+    pub fn shard(&self) -> ShardId {
+        self.sent_batch.shard
+    }
+
     /// Whether a remote home has responded to the batch.
     pub(super) fn has_reached_home(&self) -> bool {
         self.storing_regions.as_ref().is_some_and(|report| report.get().is_some())
@@ -157,6 +161,7 @@ impl ValidatedBatch {
         let Self { publish_request, batch_info, started_at, min_regions, .. } = self;
         SentBatchInfo::new(
             publish_request.stream,
+            self.shard,
             batch_info,
             &publish_request.batch,
             *started_at,
@@ -466,8 +471,13 @@ impl Gateway {
     /// # Errors
     /// [`EnqueueError::NoLeader`] if no leader is available, because this call does not wait for an election. Otherwise
     /// the reason that the batch was rejected, such as a full disk or a full queue.
-    pub(crate) async fn try_enqueue_batch(&self, batch: ValidatedBatch) -> Result<QueuedBatch, EnqueueError> {
-        match batch.route(self) {
+    pub(crate) async fn try_enqueue_batch(
+        &self,
+        mut batch: ValidatedBatch,
+    ) -> Result<QueuedBatch, EnqueueError> {
+        let route = batch.route(self);
+        follow_move(self, &mut batch).map_err(EnqueueError::Rejected)?;
+        match route {
             HomeRoute::Local => {}
             HomeRoute::PausedForMove | HomeRoute::LeaseExpired => {
                 return Err(EnqueueError::NoLeader(Box::new(batch)));
@@ -614,8 +624,10 @@ impl Gateway {
         queued: &QueuedBatch,
         result: Result<PublishAck, PublishRejection>,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let (frame, min_regions) =
-            (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
+        let (frame, min_regions) = (
+            result.as_ref().ok().map(|ack| self.frame_position(ack, queued.shard())),
+            queued.sent_batch.min_regions,
+        );
         let mut published = self.build_publish_response(result, &queued.sent_batch)?;
         let reported_regions = queued.storing_regions.as_ref().and_then(|report| report.get()?.as_ref().ok());
         if let (Some(regions), Some(first_position)) =
@@ -716,7 +728,7 @@ impl Gateway {
                 lane: Some(ack.lane.into()),
                 offset: ack.base_offset.0,
                 hlc: ack.hlc.0,
-                regions: self.regions_storing_frame(self.frame_position(&ack)),
+                regions: self.regions_storing_frame(self.frame_position(&ack, sent.shard)),
                 missing_regions: 0,
             }),
             events: sent.event_count,
@@ -746,55 +758,5 @@ impl Gateway {
             error = error.with("stream_id", row.id);
         }
         error
-    }
-}
-
-/// Converts a batch validation error to an API error.
-pub fn batch_error_to_api(error: BatchError) -> ApiError {
-    let reason = match &error {
-        BatchError::TooLarge { .. } | BatchError::Uncompressed { .. } | BatchError::TooManyEvents { .. } => {
-            Reason::BatchTooLarge
-        }
-        BatchError::EventTooLarge { .. } => Reason::EventTooLarge,
-        // Add the `computed_crc` detail, by which the Kafka listener recognises a corrupt batch.
-        BatchError::Crc { computed, .. } => {
-            return ApiError::new(Reason::BadBatch, error.to_string()).with("computed_crc", computed);
-        }
-        _ => Reason::BadBatch,
-    };
-    ApiError::new(reason, error.to_string())
-}
-
-pub(crate) fn publish_error_to_api(error: PublishError) -> ApiError {
-    let message = error.to_string();
-    match error {
-        PublishError::NodeStopping => {
-            ApiError::new(Reason::NotReady, message).retry_after(SUGGESTED_RETRY_DELAY)
-        }
-        PublishError::Rejected(rejection) => match rejection {
-            PublishRejection::NotLeader => {
-                ApiError::new(Reason::NotLeader, message).retry_after(NOT_LEADER_RETRY_DELAY)
-            }
-            PublishRejection::ProducerFenced { current_epoch, .. } => {
-                ApiError::new(Reason::ProducerFenced, message).with("epoch", current_epoch)
-            }
-            PublishRejection::ProducerExpired => ApiError::new(Reason::ProducerExpired, message),
-            PublishRejection::OutOfSequence { expected_sequence, .. } => {
-                ApiError::new(Reason::OutOfSequence, message).with("expected", expected_sequence)
-            }
-            PublishRejection::PartitionsChanged { partition_count, .. } => {
-                ApiError::new(Reason::PartitionsChanged, message).with("partitions", partition_count)
-            }
-            PublishRejection::StreamRestoring | PublishRejection::HlcInFuture => {
-                ApiError::new(Reason::NotReady, message).retry_after(Duration::from_secs(1))
-            }
-            PublishRejection::LaneEndMismatch { .. } | PublishRejection::InvalidPosition => {
-                ApiError::new(Reason::InvalidArgument, message)
-            }
-            PublishRejection::LogDamaged => ApiError::new(Reason::Damaged, message),
-            PublishRejection::RegionLeaving => ApiError::new(Reason::NotReady, message)
-                .with("closed", true)
-                .retry_after(Duration::from_secs(1)),
-        },
     }
 }

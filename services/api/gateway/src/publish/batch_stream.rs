@@ -19,7 +19,7 @@ use bytes::Bytes;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_reads::context::NodeContext;
 use meridian_shard::{KeyPartitioning, ShardHandle};
-use meridian_types::{Partition, ShardId, StreamId, TenantId};
+use meridian_types::{Partition, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -165,7 +165,9 @@ async fn read_publish_requests(
                 tokio::spawn(abandon_and_respond(pending_response, batch, abandon_term));
                 continue;
             }
-            Ok(batch) if queues.has_waiters(batch.shard) => Err(EnqueueError::NoLeader(Box::new(batch))),
+            Ok(batch) if queues.has_waiters(queue_key(&batch)) => {
+                Err(EnqueueError::NoLeader(Box::new(batch)))
+            }
             Ok(batch) => match burst.local_leader(gateway, &batch) {
                 Ok(Some(leader)) => {
                     enqueue_at_local_leader(leader, batch, pending_response, deadlines).await;
@@ -185,7 +187,7 @@ async fn read_publish_requests(
                     .clone()
                     .acquire_many_owned(batch.size_bytes().min(MAX_BYTES_AWAITING_LEADER));
                 let parked_permit = deadlines.expire_while_awaiting(parked_permit).await;
-                let ticket = queues.push(batch.shard);
+                let ticket = queues.push(queue_key(&batch));
                 tokio::spawn(async move {
                     let ticket = ticket.wait_for_turn().await;
                     let enqueued = pending_response.gateway.enqueue_batch(*batch).await;
@@ -484,11 +486,18 @@ async fn finish_publish_and_respond(pending: PendingResponse, enqueued: Result<Q
     pending.send(result);
 }
 
-/// For each shard, the queue of batches that are waiting for the shard's leader.
-#[derive(Default)]
-struct LeaderWaitQueues(HashMap<ShardId, oneshot::Receiver<()>>);
+/// Not the shard, because a move can change that while batches wait.
+type QueueKey = (StreamId, Partition);
 
-/// A batch's place in the queue of batches that wait for a shard's leader. Dropping the place lets the next batch
+fn queue_key(batch: &ValidatedBatch) -> QueueKey {
+    (batch.publish_request.stream, batch.publish_request.partition)
+}
+
+/// For each partition, the queue of batches that are waiting for the partition's leader.
+#[derive(Default)]
+struct LeaderWaitQueues(HashMap<QueueKey, oneshot::Receiver<()>>);
+
+/// A batch's place in the queue of batches that wait for a partition's leader. Dropping the place lets the next batch
 /// proceed.
 struct PlaceInLeaderQueue {
     predecessor: Option<oneshot::Receiver<()>>,
@@ -496,23 +505,23 @@ struct PlaceInLeaderQueue {
 }
 
 impl LeaderWaitQueues {
-    /// Returns whether any batch is waiting in the queue of `shard`, and removes that queue if it is empty.
-    fn has_waiters(&mut self, shard: ShardId) -> bool {
+    /// Returns whether any batch is waiting in the queue of `partition`, and removes that queue if it is empty.
+    fn has_waiters(&mut self, partition: QueueKey) -> bool {
         if self.0.is_empty() {
             return false;
         }
-        let last_ticket_state = self.0.get_mut(&shard).map(oneshot::Receiver::try_recv);
+        let last_ticket_state = self.0.get_mut(&partition).map(oneshot::Receiver::try_recv);
         let has_waiters = matches!(last_ticket_state, Some(Err(oneshot::error::TryRecvError::Empty)));
         if !has_waiters {
-            self.0.remove(&shard);
+            self.0.remove(&partition);
         }
         has_waiters
     }
 
-    /// Joins the end of a shard's queue, and returns the new place in the queue.
-    fn push(&mut self, shard: ShardId) -> PlaceInLeaderQueue {
+    /// Joins the end of a partition's queue, and returns the new place in the queue.
+    fn push(&mut self, partition: QueueKey) -> PlaceInLeaderQueue {
         let (successor, released) = oneshot::channel();
-        PlaceInLeaderQueue { predecessor: self.0.insert(shard, released), _successor: successor }
+        PlaceInLeaderQueue { predecessor: self.0.insert(partition, released), _successor: successor }
     }
 }
 
@@ -554,12 +563,10 @@ async fn reserve_response_slot(
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::ShardNo;
-
     use super::*;
 
-    fn shard(no: u16) -> ShardId {
-        ShardId { no: ShardNo(no), ..ShardId::default() }
+    fn partition(no: u32) -> QueueKey {
+        (StreamId(1), Partition(no))
     }
 
     #[test]
@@ -574,13 +581,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tickets_are_fifo_and_independent_per_shard() {
+    async fn tickets_are_fifo_and_independent_per_partition() {
         let mut queues = LeaderWaitQueues::default();
-        assert!(!queues.has_waiters(shard(1)));
-        let first_ticket = queues.push(shard(1)).wait_for_turn().await;
-        let second_ticket = queues.push(shard(1));
-        let third_ticket = queues.push(shard(1));
-        assert!(queues.has_waiters(shard(1)) && !queues.has_waiters(shard(2)));
+        assert!(!queues.has_waiters(partition(1)));
+        let first_ticket = queues.push(partition(1)).wait_for_turn().await;
+        let second_ticket = queues.push(partition(1));
+        let third_ticket = queues.push(partition(1));
+        assert!(queues.has_waiters(partition(1)) && !queues.has_waiters(partition(2)));
         let (finished_tx, mut order) = mpsc::unbounded_channel();
         let spawn_waiter = |ticket: PlaceInLeaderQueue, number: u32| {
             let finished_tx = finished_tx.clone();
@@ -600,6 +607,6 @@ mod tests {
         second_ticket.await.expect("it ends");
         third_ticket.await.expect("it ends");
         assert_eq!((order.recv().await, order.recv().await), (Some(2), Some(3)));
-        assert!(!queues.has_waiters(shard(1)), "all had their turn");
+        assert!(!queues.has_waiters(partition(1)), "all had their turn");
     }
 }

@@ -43,8 +43,9 @@ pub(crate) async fn confirm_reply(
         confirm_home(gateway, sent.stream, deadline).await?;
         return Ok(Vec::new());
     };
-    let frame = gateway.frame_position(ack);
-    confirm_batch(gateway.reads(), ack.lane, ack.base_offset, (ack.seq, ack.hlc), deadline).await?;
+    let frame = gateway.frame_position(ack, sent.shard);
+    confirm_batch(gateway.reads(), ack.lane, ack.base_offset, (frame.shard, ack.seq, ack.hlc), deadline)
+        .await?;
     let (mut known_regions, min_regions) = (gateway.regions_with_receipt(frame), sent.min_regions);
     let mut regions = gateway.regions_storing_frame_with(frame, &known_regions);
     if regions.len() < min_regions as usize {

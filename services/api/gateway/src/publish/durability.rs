@@ -17,6 +17,7 @@ use crate::gateway::Gateway;
 use crate::publish::batch::deadline_from_timeout;
 use crate::publish::evicted_durability::await_evicted_event;
 use meridian_reads::confirmation::{Unconfirmed, confirm_batch, needs_confirmation};
+use meridian_reads::generations::ReadGeneration;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::residency::first_shard_in_range;
 
@@ -91,21 +92,20 @@ impl Gateway {
         Ok(())
     }
 
-    /// Returns the position of an acknowledged batch's frame.
-    pub fn frame_position(&self, ack: &PublishAck) -> FramePosition {
+    /// Returns the position of an acknowledged batch's frame. The stream may have left `routed_shard` since.
+    pub fn frame_position(&self, ack: &PublishAck, routed_shard: ShardId) -> FramePosition {
         // Use the origin in the ack, because a retried batch may have been stored in the log of an earlier incarnation
         // of the region.
         let catalog = self.catalog().state();
-        let (set, tenant) = catalog
-            .stream(ack.lane.stream)
-            .map_or((None, None), |row| (row.shard_set_shards, Some(row.tenant)));
-        let local_shard = self.shard_host().local_shard_id(ack.lane.stream, ack.lane.partition, set);
-        let shard = ShardId { origin: ack.lane.origin, ..local_shard };
+        let row = catalog.stream(ack.lane.stream);
+        let adopting_row = row.filter(|_| ack.lane.origin != routed_shard.origin);
+        let origin = adopting_row.map_or(ack.lane.origin, |row| row.custodian(ack.lane.origin));
+        let shard = ShardId { origin, ..routed_shard };
         FramePosition {
             shard,
             seq: ack.seq,
             shard_era: Some(catalog.shard_era(shard)),
-            tenant_and_hlc: tenant.map(|tenant| (tenant, ack.hlc)),
+            tenant_and_hlc: row.map(|row| (row.tenant, ack.hlc)),
         }
     }
 
@@ -263,7 +263,8 @@ impl Gateway {
         self.wait_for_regions(frame, request.regions, deadline).await;
         self.set_durable_regions(&mut position, frame, request.regions);
         if needs_confirmation(&self.catalog().state(), lane, offset) {
-            Box::pin(confirm_batch(self.reads(), lane, offset, (frame.seq, hlc), deadline)).await?;
+            Box::pin(confirm_batch(self.reads(), lane, offset, (frame.shard, frame.seq, hlc), deadline))
+                .await?;
             if position.missing_regions > 0 {
                 return Err(Unconfirmed::TimedOut.into());
             }
@@ -292,12 +293,14 @@ impl Gateway {
         lane: Lane,
         offset: Offset,
     ) -> Result<Option<(FramePosition, Hlc)>, ApiError> {
+        let generation = ReadGeneration::current(self.reads(), lane.stream);
         let Some(shard) = self.reads().shard_of(lane) else { return Ok(None) };
         let find_locally = |_| self.find_local_frame(lane, offset);
         let find_remotely = |node, _| async move {
             Ok((self.reads().peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
         };
         let responses = self.reads().gather_from_all_shards([shard], find_locally, find_remotely).await?;
+        generation.check(self.reads())?;
         Ok(responses
             .into_iter()
             .flatten()
@@ -307,9 +310,10 @@ impl Gateway {
 
     /// Returns the frame that contains an event in this node's replica.
     pub async fn find_local_frame(&self, lane: Lane, offset: Offset) -> Result<Option<(Seq, Hlc)>, ApiError> {
+        ReadGeneration::of_local_lane(self.reads(), lane)?;
         let reader = self.shard_host().reader();
         run_blocking(move || {
-            Ok(reader.header_at_offset(lane, offset)?.map(|header| (header.seq, header.hlc)))
+            Ok(reader.header_at_offset(lane, offset)?.map(|header| (header.seq, header.received_hlc())))
         })
         .await
     }

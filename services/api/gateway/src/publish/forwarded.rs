@@ -46,21 +46,18 @@ pub async fn store_forwarded_batches(
                     let result = gateway.wait_for_ack(&mut queued).await;
                     if let Some(regions) = queued.confirmed_regions.take() {
                         (response.regions, response.confirmed) = (regions, true);
+                    } else if let Ok(Ok(ack)) = &result {
+                        let frame = gateway.frame_position(ack, queued.shard());
+                        drop(queued);
+                        gateway.wait_for_regions(frame, min_regions, deadline).await;
+                        response.regions = gateway.regions_storing_frame(frame);
                     }
                     result
                 }
                 Ok(None) => Ok(Err(PublishRejection::NotLeader)),
                 Err(error) => Err(error),
             };
-            match &result {
-                Ok(Ok(ack)) if !response.confirmed => {
-                    let frame = gateway.frame_position(ack);
-                    gateway.wait_for_regions(frame, min_regions, deadline).await;
-                    response.regions = gateway.regions_storing_frame(frame);
-                }
-                Ok(_) => {}
-                Err(error) => response.error = Some(error.clone().into()),
-            }
+            response.error = result.as_ref().err().map(|error| error.clone().into());
             response.answer = Some(forward_result_to_wire(id, result.ok()));
             slot.send(Ok(response));
         });

@@ -8,6 +8,7 @@ pub(crate) mod batch_stream;
 mod confirm;
 mod contract;
 pub mod durability;
+mod errors;
 pub(crate) mod events;
 mod evicted_durability;
 pub mod forwarded;

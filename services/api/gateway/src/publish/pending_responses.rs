@@ -187,7 +187,7 @@ impl BatchReplyCallback {
         let mut response = self.response.lock();
         let Some(pending) = response.as_mut() else { return };
         let (gateway, min_regions) = (pending.gateway.clone(), self.sent_batch.min_regions);
-        let frame = gateway.frame_position(&ack);
+        let frame = gateway.frame_position(&ack, self.sent_batch.shard);
         match gateway.build_publish_response(Ok(ack), &self.sent_batch) {
             Ok(published_batch) => {
                 pending.stored_batch = Some(Box::new(StoredBatch { published_batch, frame, min_regions }))

@@ -8,6 +8,7 @@ use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::Gateway;
+use crate::publish::batch::ValidatedBatch;
 
 /// The destination of a stream's next batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +16,8 @@ pub(crate) enum HomeRoute {
     /// This region is the home, or the stream has none.
     Local,
     Remote(RegionId),
-    /// The stream is being converted, or its home is moving, or must move because its region was restored or removed.
+    /// The stream is being converted or is switching shards, or its home is moving, or must move because its region
+    /// was restored or removed.
     PausedForMove,
     /// This region is the home as far as this node knows, but may have been replaced by an automatic failover.
     LeaseExpired,
@@ -25,6 +27,7 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
     let catalog = gateway.catalog().state();
     let has_fence = !NodeMutant::NoWriteFence.is_enabled();
     match catalog.homes().get(stream) {
+        _ if catalog.moves().is_switching(stream) => HomeRoute::PausedForMove,
         Some(home) if (has_fence && home.pending_move.is_some()) || catalog.origin_has_ended(home.origin) => {
             HomeRoute::PausedForMove
         }
@@ -37,6 +40,19 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
         None if catalog.homes().pending_conversion(stream).is_some() => HomeRoute::PausedForMove,
         _ => HomeRoute::Local,
     }
+}
+
+/// Updates the shard of a batch whose stream may have moved since the batch was validated.
+///
+/// # Errors
+/// PLACEMENT_REFUSED if the stream has left this region.
+pub(crate) fn follow_move(gateway: &Gateway, batch: &mut ValidatedBatch) -> Result<(), ApiError> {
+    let (catalog, request) = (gateway.catalog().state(), &batch.publish_request);
+    if let Some(row) = catalog.stream(request.stream).filter(|row| row.generation() > 0) {
+        gateway.check_stores_stream(row)?;
+        batch.shard = gateway.shard_host().local_shard_id(row.id, request.partition, row.shard_set_shards);
+    }
+    Ok(())
 }
 
 pub(crate) fn has_lease_expired(gateway: &Gateway, stream: StreamId, home: &StreamHome) -> bool {
@@ -67,6 +83,9 @@ fn stream_and_region_names(gateway: &Gateway, stream: StreamId, region: RegionId
 pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error: ApiError) -> ApiError {
     let message = match home_route(gateway, stream) {
         HomeRoute::Local => return error,
+        HomeRoute::PausedForMove if gateway.catalog().state().moves().is_switching(stream) => {
+            "the batch was not stored: the stream is switching to other shards; try again".to_owned()
+        }
         HomeRoute::PausedForMove => {
             "the batch was not stored: the stream's home is moving; try again".to_owned()
         }

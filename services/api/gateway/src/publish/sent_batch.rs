@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use meridian_batch::{BatchInfo, BatchStage, BatchStageTracer, BatchView, CompletedBatchStage};
 use meridian_shard::PublishAck;
-use meridian_types::StreamId;
+use meridian_types::{ShardId, StreamId};
 use tokio::time::Instant;
 
 use meridian_transport::metrics::Metrics;
@@ -19,6 +19,8 @@ pub(crate) fn has_transactional_events(batch: &[u8]) -> bool {
 #[derive(Clone)]
 pub struct SentBatchInfo {
     pub stream: StreamId,
+    /// The shard of this region to which the batch was routed.
+    pub shard: ShardId,
     pub event_count: u32,
     pub batch_bytes: usize,
     /// Number of regions that must store the batch before it is acknowledged.
@@ -32,6 +34,7 @@ impl SentBatchInfo {
     /// Creates the record of a validated batch that arrived at `received_at`.
     pub fn new(
         stream: StreamId,
+        shard: ShardId,
         info: &BatchInfo,
         batch: &Bytes,
         received_at: Instant,
@@ -39,6 +42,7 @@ impl SentBatchInfo {
     ) -> Self {
         Self {
             stream,
+            shard,
             event_count: info.event_count,
             batch_bytes: batch.len(),
             min_regions: 1,

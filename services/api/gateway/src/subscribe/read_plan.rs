@@ -49,9 +49,8 @@ pub(crate) struct ReadSourceChange {
 /// The read state of one shard.
 #[derive(Debug)]
 struct ShardReadState {
-    /// The partition of each lane in this shard, in ascending order, with the highest end offset that any replica has
-    /// reported for the lane.
-    end_offsets_by_partition: Vec<(Partition, Offset)>,
+    /// The lanes in this shard, each with the highest end offset that any replica has reported for it.
+    lane_ends: BTreeMap<Lane, Offset>,
     source: ReadSource,
     /// The shard's leader when the source was last chosen.
     leader: Option<NodeId>,
@@ -71,6 +70,10 @@ pub(crate) struct ReadPlan {
     expects_start_at_offset_zero: bool,
     /// For each origin, the stream's shards and the number of partitions being read.
     shards_and_partitions_by_origin: BTreeMap<Origin, (ShardRange, u32)>,
+    /// For each adopted origin, the origin whose shards store its lanes.
+    custodians: BTreeMap<Origin, Origin>,
+    /// The highest reported ends of the lanes that have not been added again since a move.
+    moved_lane_ends: BTreeMap<Lane, Offset>,
     shards: BTreeMap<ShardId, ShardReadState>,
     /// Shards whose source has not confirmed yet that it serves them.
     shards_awaiting_replica_confirmation: BTreeSet<ShardId>,
@@ -94,6 +97,8 @@ impl ReadPlan {
             cursor,
             expects_start_at_offset_zero: true,
             shards_and_partitions_by_origin: BTreeMap::new(),
+            custodians: BTreeMap::new(),
+            moved_lane_ends: BTreeMap::new(),
             shards: BTreeMap::new(),
             shards_awaiting_replica_confirmation: BTreeSet::new(),
             lanes_to_read: VecDeque::new(),
@@ -126,6 +131,17 @@ impl ReadPlan {
         self.expects_start_at_offset_zero = false;
     }
 
+    /// Forgets all shards, because the stream has moved. Lanes that are added again continue from the cursor.
+    pub fn reset_shards(&mut self, custodians: BTreeMap<Origin, Origin>) {
+        self.custodians = custodians;
+        self.moved_lane_ends
+            .extend(std::mem::take(&mut self.shards).into_values().flat_map(|shard| shard.lane_ends));
+        self.shards_and_partitions_by_origin.clear();
+        self.shards_awaiting_replica_confirmation.clear();
+        self.lanes_to_read.clear();
+        self.lanes_to_read_set.clear();
+    }
+
     /// Adds an origin's lanes for the first `partitions` partitions. Existing lanes are unchanged.
     pub fn add_lanes(&mut self, origin: Origin, shards: ShardRange, partitions: u32) {
         let (_, followed_partitions) =
@@ -135,16 +151,16 @@ impl ReadPlan {
         for partition in added_partitions.map(Partition) {
             let lane = Lane { stream: self.cursor.stream, partition, origin };
             let Some(id) = self.shard(lane) else { continue };
+            let end = self.moved_lane_ends.remove(&lane).unwrap_or_default();
             if let Some(shard) = self.shards.get_mut(&id) {
-                shard.end_offsets_by_partition.push((partition, Offset::ZERO));
+                shard.lane_ends.insert(lane, end);
                 if !self.shards_awaiting_replica_confirmation.contains(&id) {
                     self.enqueue_lane(lane);
                 }
                 continue;
             }
-            let end_offsets_by_partition = vec![(partition, Offset::ZERO)];
             let shard = ShardReadState {
-                end_offsets_by_partition,
+                lane_ends: BTreeMap::from([(lane, end)]),
                 source: ReadSource::Unavailable,
                 leader: None,
                 zone_peer: None,
@@ -196,7 +212,8 @@ impl ReadPlan {
         let is_lane_in_subscription =
             lane.stream == self.cursor.stream && lane.partition.0 < *followed_partitions && is_selected;
         let shard_number = shards.shard_of(lane.stream, lane.partition);
-        is_lane_in_subscription.then_some(ShardId { origin: lane.origin, no: shard_number })
+        let origin = self.custodians.get(&lane.origin).copied().unwrap_or(lane.origin);
+        is_lane_in_subscription.then_some(ShardId { origin, no: shard_number })
     }
 
     /// Chooses a shard's source and returns the change, if any. A new source is not read until [`ReadPlan::on_source_confirmed`]
@@ -228,10 +245,9 @@ impl ReadPlan {
     pub fn on_source_confirmed(&mut self, id: ShardId, source: ReadSource) {
         let Some(shard) = self.shards.get(&id).filter(|shard| shard.source == source) else { return };
         self.shards_awaiting_replica_confirmation.remove(&id);
-        let lanes: Vec<Partition> =
-            shard.end_offsets_by_partition.iter().map(|(partition, _)| *partition).collect();
-        for partition in lanes {
-            self.enqueue_lane(Lane { stream: self.cursor.stream, partition, origin: id.origin });
+        let lanes: Vec<Lane> = shard.lane_ends.keys().copied().collect();
+        for lane in lanes {
+            self.enqueue_lane(lane);
         }
     }
 
@@ -266,12 +282,8 @@ impl ReadPlan {
 
     fn stop_reading(&mut self, id: ShardId) {
         self.shards_awaiting_replica_confirmation.insert(id);
-        let (origins, stream) = (&self.shards_and_partitions_by_origin, self.cursor.stream);
-        let is_in_shard = |lane: &Lane| {
-            let shard_number =
-                origins.get(&lane.origin).map(|(shards, _)| shards.shard_of(stream, lane.partition));
-            lane.origin == id.origin && shard_number == Some(id.no)
-        };
+        let shard = self.shards.get(&id);
+        let is_in_shard = |lane: &Lane| shard.is_some_and(|shard| shard.lane_ends.contains_key(lane));
         self.lanes_to_read.retain(|lane| !is_in_shard(lane));
         self.lanes_to_read_set.retain(|lane| !is_in_shard(lane));
     }
@@ -459,12 +471,7 @@ impl ReadPlan {
         let Some(shard) = self.shard(lane).and_then(|shard| self.shards.get_mut(&shard)) else {
             return false;
         };
-        let Ok(index) =
-            shard.end_offsets_by_partition.binary_search_by_key(&lane.partition, |(partition, _)| *partition)
-        else {
-            return false;
-        };
-        let highest_end = &mut shard.end_offsets_by_partition[index].1;
+        let Some(highest_end) = shard.lane_ends.get_mut(&lane) else { return false };
         *highest_end = end.max(*highest_end);
         end < *highest_end
     }

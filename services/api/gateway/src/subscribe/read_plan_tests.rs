@@ -62,6 +62,35 @@ fn first_offsets(new_batches: &UndeliveredBatches) -> Vec<u64> {
 }
 
 #[test]
+fn continues_from_its_cursor_in_the_custodians_shard_after_a_move() {
+    let mut plan = ReadPlan::new(Cursor::start(STREAM));
+    let serve_locally = |plan: &mut ReadPlan| {
+        assert_eq!((plan.shards().len(), plan.has_caught_up()), (1, false));
+        let shard = plan.shards()[0];
+        plan.update_source(shard, &replicas_including_local());
+        plan.on_source_confirmed(shard, ReadSource::Local);
+        plan.next_read().unwrap()
+    };
+    plan.add_lanes(ORIGIN, SHARDS, 1);
+    let lane = serve_locally(&mut plan).lane;
+    plan.apply_read(lane, vec![batch(0, 3)], Offset(5));
+
+    let (custodian, target) =
+        (Origin::first(meridian_types::RegionId(9)), ShardRange { first: 2000, count: 1 });
+    plan.reset_shards([(ORIGIN, custodian)].into());
+    plan.add_lanes(ORIGIN, target, 1);
+    plan.add_lanes(custodian, target, 1);
+    let read = serve_locally(&mut plan);
+    assert_eq!(
+        (read.lane, read.shard.origin, read.shard.no.0, read.from_offset),
+        (lane, custodian, 2000, Offset(3))
+    );
+    assert_eq!(plan.next_read().map(|read| read.lane.origin), Some(custodian));
+    plan.apply_read(lane, Vec::new(), Offset(3));
+    assert!(!plan.has_caught_up(), "the old shard had reported more events");
+}
+
+#[test]
 fn reads_in_its_zone_and_returns_there_after_a_failure() {
     let mut plan = ReadPlan::new(Cursor::start(STREAM));
     plan.add_lanes(ORIGIN, SHARDS, 1);

@@ -8,7 +8,8 @@ mod key_scan;
 mod merge;
 mod order;
 mod quota;
-pub mod stalls;
+pub mod sources;
+mod stalls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use futures::future::OptionFuture;
 use meridian_metadata::catalog::StreamRow;
 use meridian_sequencer::reader::ReadableRange;
 use meridian_sequencer::{OrderedStream, StreamOrder};
-use meridian_types::{Cursor, Lane, NodeId, Offset, Partition, ShardId, StreamId, Timestamp};
+use meridian_types::{Cursor, Lane, NodeId, Offset, Partition, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -50,12 +51,13 @@ use crate::subscribe::latest::{advance_to_end_of_order, check_not_converting};
 use crate::subscribe::linger::batching_delay_for_readers;
 use crate::subscribe::newest_by_key::NewestEventByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
-use crate::subscribe::read_plan::{ReadPlan, ReadSourceChange};
+use crate::subscribe::read_plan::ReadPlan;
 use crate::subscribe::response_packer::{ResponseChunk, ResponsePacker};
 use crate::subscribe::uneven_drops::lanes_with_newer_dropped_events;
 use meridian_reads::acknowledged_ends::extents_for_seek;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gap_search::LocalGap;
+use meridian_reads::generations::ReadGeneration;
 use meridian_reads::lane_reader::RemoteRangesCache;
 use meridian_reads::lane_watch::{LaneWatch, LanesWithNewEvents};
 use meridian_reads::peers::{LaneUpdates, PeerLaneWatch};
@@ -217,6 +219,7 @@ async fn spawn_subscription(
         knows_of_restore: start.deleted || gateway.catalog().state().restores().source(stream.id).is_some(),
         partition_count_at_assignment: start.assigned_stream_partitions,
         stream_row: stream.clone(),
+        generation: None,
         format,
         order_state: OrderState::new(&gateway, &stream, order),
         delivery_order: order,
@@ -286,6 +289,8 @@ struct Subscription {
     partition_count_at_assignment: u32,
     /// The stream's catalog row when the subscription started.
     stream_row: Arc<StreamRow>,
+    /// The generation whose shards `plan` reads, once it has any.
+    generation: Option<ReadGeneration>,
     plan: ReadPlan,
     format: DeliveryFormat,
     delivery_order: DeliveryOrder,
@@ -335,63 +340,6 @@ struct Subscription {
 }
 
 impl Subscription {
-    /// Adds lanes to the read plan for any new partitions, and for the new origins of restored regions.
-    fn update_lanes(&mut self, row: &StreamRow) {
-        let catalog_state = self.gateway.catalog().state();
-        let origins: Vec<_> = catalog_state.origins_of(row).collect();
-        for &origin in &origins {
-            if let Some(shards) = catalog_state.shard_range(origin, row.shard_set_shards) {
-                self.plan.add_lanes(origin, shards, row.settings.partitions);
-            }
-        }
-        self.update_merge(row, &origins);
-        self.update_read_sources();
-    }
-
-    /// Chooses the replica from which each shard is read.
-    fn update_read_sources(&mut self) {
-        for shard in self.plan.shards() {
-            let replicas = self.gateway.region().readable_replicas(shard);
-            if let Some(change) = self.plan.update_source(shard, &replicas) {
-                self.switch_read_source(shard, change);
-            }
-        }
-        let nodes = self.plan.source_nodes();
-        self.peer_watches.retain(|node, _| nodes.contains(node));
-    }
-
-    /// Stops watching `shard` for new events at its old source, and starts watching at the new source.
-    fn switch_read_source(&mut self, shard: ShardId, change: ReadSourceChange) {
-        match change.old_source {
-            ReadSource::Local => self.local_lane_watch.unwatch(shard),
-            ReadSource::Peer(node) => {
-                if let Some(watch) = self.peer_watches.get(&node) {
-                    watch.remove_shard(shard);
-                }
-            }
-            ReadSource::Unavailable => {}
-        }
-        match change.new_source {
-            ReadSource::Local => {
-                if let Some(handle) = self.gateway.shard_host().get(shard) {
-                    self.local_lane_watch.watch_shard(&handle);
-                    self.plan.on_source_confirmed(shard, ReadSource::Local);
-                }
-            }
-            ReadSource::Peer(node) => {
-                let (gateway, stream, notify) = (&self.gateway, self.stream, &self.remote_update_notify);
-                let watch = self
-                    .peer_watches
-                    .entry(node)
-                    .or_insert_with(|| gateway.reads().peers().watch_lanes(node, stream, notify.clone()));
-                watch.add_shard(shard);
-            }
-            ReadSource::Unavailable => {
-                tracing::debug!(%shard, "a subscription is waiting because the shard's replicas are unavailable");
-            }
-        }
-    }
-
     /// Queues the lanes that have new events in local replicas.
     fn on_local_append(&mut self, appended: LanesWithNewEvents) {
         match appended {
@@ -528,9 +476,14 @@ impl Subscription {
         if self.gateway.check_ready().is_err() {
             return;
         }
-        let shards = self.gateway.reads().shards_of_stream(row);
-        let mut extents =
-            self.gateway.reads().lane_extents(self.stream, shards, None).await.unwrap_or_default();
+        let reads = self.gateway.reads();
+        let mut extents = loop {
+            let generation = ReadGeneration::current(reads, self.stream);
+            let extents = reads.lane_extents(self.stream, reads.shards_of_stream(row), None).await;
+            if generation.check(reads).is_ok() {
+                break extents.unwrap_or_default();
+            }
+        };
         if self.key_index.is_some() {
             // A latest-by-key read could return a stale value if one lane has dropped a key's newest event while
             // another lane still has an older event. Start each lane that may have done so at offset 0, so that the
@@ -648,6 +601,7 @@ impl Subscription {
         catalog_rx.mark_changed();
         // A client that has closed its side still reads until its credit is used up.
         let mut requests_closed = false;
+        let mut is_moving = false;
         let mut linger_until: Option<Instant> = None;
         let mut order_watch: Option<OrderedStream> = None;
         loop {
@@ -703,6 +657,7 @@ impl Subscription {
                     Err(error) => return error.into(),
                 },
                 _ = catalog_ticker.tick() => {
+                    is_moving = gateway.catalog().state().moves().get(self.stream).is_some();
                     self.awaits_restore = self.is_restoring();
                     match self.gateway.readable_stream(self.stream, self.reads_deleted_stream) {
                         Some(row) => match self.gateway.check_stores_stream(&row) {
@@ -733,8 +688,8 @@ impl Subscription {
                         }
                     }
                 }
-                Ok(()) = catalog_rx.changed(), if has_order => {
-                    if let Err(error) = self.refresh_home() {
+                Ok(()) = catalog_rx.changed(), if has_order || is_moving => {
+                    if let Err(error) = self.follow_move().and_then(|_| self.refresh_home()) {
                         return error.into();
                     }
                 }

@@ -7,6 +7,7 @@ use futures::future::{BoxFuture, try_join_all};
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_metadata::catalog::{Catalog, CutOutcome, StreamRow};
+use meridian_reads::generations::ReadGeneration;
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::log_ends::{split_into_pages, stored_ends_on};
 use meridian_reads::withheld_events::lower_to_deliverable_ends;
@@ -85,6 +86,7 @@ pub(super) async fn read_ends(
             stream.open_transactions.push(v1::TransactionAtCut { lane: open.lane, producer_id, first });
         }
     }
+    rows.iter().try_for_each(|row| ReadGeneration::of(row).check(manager.reads()))?;
     for stream in streams.values_mut() {
         follow_home_order(catalog, &mut stream.ends)?;
     }
@@ -101,6 +103,12 @@ pub(super) async fn lower_to_mirrors(
     let catalog = manager.catalog().state();
     let ids: BTreeSet<StreamId> = streams.iter().map(|stream| stream.ends.stream).collect();
     let rows: Vec<Arc<StreamRow>> = ids.iter().filter_map(|id| catalog.stream(*id)).cloned().collect();
+    for row in rows.iter().filter(|row| row.generation() > 0) {
+        // The stream would look empty in the shards that it has left.
+        if !manager.reads().shards_of_stream(row).iter().all(|shard| mirrors.contains_key(shard)) {
+            return Err(meridian_reads::generations::moved_error(row.id));
+        }
+    }
     let mirrored = Box::pin(read_ends(manager, &catalog, &rows, mirrors)).await?;
     let mirrored: BTreeMap<StreamId, Cursor> =
         mirrored.into_iter().map(|stream| (stream.ends.stream, stream.ends)).collect();

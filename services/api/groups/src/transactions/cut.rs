@@ -95,7 +95,7 @@ async fn open_transactions(
     for (shard, lane) in lane_by_shard {
         for open in open_transactions_on(manager, replicas, shard, lane).await? {
             let lane = Lane::try_from(&open.lane.unwrap_or_default())?;
-            if catalog.domain_of(lane.stream).is_some() {
+            if origins.contains(&lane.origin) && catalog.domain_of(lane.stream).is_some() {
                 transactions.push(((lane, ProducerId(open.producer_id), Offset(open.first)), open.lane_end));
             }
         }

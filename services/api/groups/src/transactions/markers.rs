@@ -44,7 +44,7 @@ pub(super) async fn write_marker(
         let mut queued = gateway.enqueue_batch(batch).await?;
         queued.skip_confirmation();
         let result = gateway.wait_for_ack(&mut queued).await?;
-        let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack));
+        let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack, queued.shard()));
         match gateway.finish_acknowledged_publish(&queued, result).await {
             // The original may be in the lane of an earlier home.
             Ok(published) if is_covered && published.duplicate && marker.fences_previous_epoch => {}

@@ -43,12 +43,13 @@ impl ShardLeaderCache {
         }
     }
 
-    /// Records a stream's shards, which never change.
+    /// Records a stream's shards. After a move, outdated ones only cost an extra hop.
     pub(crate) fn record_stream_shards(&mut self, stream: &Stream) {
         let shards = stream.shards.and_then(|shards| {
             let (first, count) = (u16::try_from(shards.first).ok()?, u16::try_from(shards.count).ok()?);
             first.checked_add(count.checked_sub(1)?).map(|_| ShardRange { first, count })
         });
+        self.stream_shards.remove(&StreamId(stream.id));
         self.stream_shards.extend(shards.map(|shards| (StreamId(stream.id), shards)));
     }
 

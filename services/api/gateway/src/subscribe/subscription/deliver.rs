@@ -498,6 +498,9 @@ impl Subscription {
             }
             read_result => read_result,
         };
+        if self.follow_move()? {
+            return Ok(None);
+        }
         self.gaps_read_remotely.extend(gap.map(|gap| (lane, gap)));
         match (read_result, source) {
             (Ok(None), _) => {

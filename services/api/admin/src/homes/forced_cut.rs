@@ -58,7 +58,7 @@ pub(super) async fn find_forced_cut(
             || has_commits(admin, origin, tenant).await?;
     if origin.is_past(admin.shard_host().local_origin()) {
         // Only the leaders know when a restore has recovered all surviving events.
-        Box::pin(admin.reads().leader_confirmed_extents(streams[0].0.id, shards.clone())).await?;
+        Box::pin(admin.reads().leader_confirmed_extents(meridian_types::StreamId(0), shards.clone())).await?;
     }
     let replicas = catch_up(admin, origin, &shards, needs_quorum).await;
     let mut logs = MirroredLogs { admin, catalog, tenant, origin, replicas };

@@ -8,6 +8,7 @@ mod add_region;
 pub mod address_checks;
 pub mod at_risk;
 mod balance;
+pub mod busy_streams;
 pub(crate) mod cluster_service;
 pub(crate) mod diverged_mirrors;
 pub mod drain;

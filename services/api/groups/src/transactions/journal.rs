@@ -418,10 +418,12 @@ async fn lane_bounds(
         .filter_map(|lane| catalog.shard_of(lane))
         .collect();
     let extents = Box::pin(manager.reads().leader_confirmed_extents(stream, shards)).await?.into_iter();
-    let bounds = extents.filter(|extent| partitions.contains(&extent.lane.partition.0)).map(|extent| {
-        let (stable, end) = (extent.last_stable_offset.0, extent.end_offset.0);
-        (extent.lane.partition.0, v1::LaneCommits { stable, end, ..Default::default() })
-    });
+    let bounds = extents
+        .filter(|extent| extent.lane.origin == origin && partitions.contains(&extent.lane.partition.0))
+        .map(|extent| {
+            let (stable, end) = (extent.last_stable_offset.0, extent.end_offset.0);
+            (extent.lane.partition.0, v1::LaneCommits { stable, end, ..Default::default() })
+        });
     Ok(bounds.collect())
 }
 

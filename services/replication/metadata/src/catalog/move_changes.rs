@@ -221,8 +221,11 @@ fn switch(
 
 /// Adds a copy to the stream's cleanup, which all nodes must then confirm again.
 fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, current: &StreamRow) {
-    let v1::CatalogMoveCleanup { mut sets, mut excluded_regions, .. } =
+    let v1::CatalogMoveCleanup { mut sets, mut excluded_regions, mut kept_generations, .. } =
         catalog.moves.cleanup(current.id).cloned().unwrap_or_default();
+    if obsolete.generation() < current.generation() {
+        kept_generations.push(obsolete.generation());
+    }
     sets.push(obsolete.first_shard().0.into());
     for region in catalog.event_storing_regions() {
         if catalog.may_store_shard(region.id, current.first_shard()) {
@@ -242,6 +245,7 @@ fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, current: &Strea
         sets,
         excluded_regions,
         confirmed_nodes,
+        kept_generations,
     });
 }
 
@@ -264,8 +268,21 @@ fn confirm_cleanups(catalog: &mut Catalog, confirmation: v1::CatalogConfirmClean
 /// Nodes that were added meanwhile count too, because they may have received the frames from one that still had them.
 fn finish_cleanup_if_done(catalog: &mut Catalog, cleanup: &v1::CatalogMoveCleanup) {
     let stream = StreamId(cleanup.stream_id);
-    if catalog.nodes().all(|node| cleanup.confirmed_nodes.contains(&node.id.0))
-        && !cleanup.excluded_regions.iter().any(|id| is_tier_erasing(catalog, stream, RegionId(*id as u16)))
+    if !catalog.nodes().all(|node| cleanup.confirmed_nodes.contains(&node.id.0)) {
+        return;
+    }
+    if !cleanup.kept_generations.is_empty() {
+        let (revision, confirmed_nodes, kept_generations) = (catalog.revision + 1, Vec::new(), Vec::new());
+        catalog.moves.insert_cleanup(v1::CatalogMoveCleanup {
+            revision,
+            confirmed_nodes,
+            kept_generations,
+            ..cleanup.clone()
+        });
+    } else if !cleanup
+        .excluded_regions
+        .iter()
+        .any(|id| is_tier_erasing(catalog, stream, RegionId(*id as u16)))
     {
         catalog.moves.remove_cleanup(stream);
         if catalog.stream(stream).is_none() {

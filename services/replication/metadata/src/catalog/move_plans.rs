@@ -80,6 +80,13 @@ pub fn may_move_to(catalog: &Catalog, row: &StreamRow, set: ShardNo) -> bool {
         && has_regions_and_priority(catalog, set, &configured_regions(catalog, row), row.settings.priority)
 }
 
+impl Catalog {
+    /// Whether balancing may move a stream: it belongs to a user, and has never had a move, not even a cancelled one.
+    pub fn may_move_automatically(&self, row: &StreamRow) -> bool {
+        !self.moves.last_generations.contains_key(&row.id) && self.require_non_system_stream(row.id).is_ok()
+    }
+}
+
 pub(super) fn may_create_own_set(catalog: &Catalog, regions: &RegionRestriction, priority: Priority) -> bool {
     let own_sets = || catalog.shard_sets().filter(|set| matches!(set.owner, ShardSetOwner::Streams(_)));
     catalog.shard_sets.allocated_shard_count < SHARD_NUMBERS_FOR_OWN_SETS

@@ -64,6 +64,8 @@ fn excluded_region_leaves_its_lanes_with_a_custodian_until_it_returns() {
     switch(&mut catalog);
     assert_eq!(catalog.shard_of(lane(US)), catalog.shard_of(lane(EU)));
     assert_eq!(catalog.origins_of(catalog.stream(STREAM).unwrap()).count(), 3);
+    assert!(!catalog.is_generation_discarded(STREAM, 0));
+    confirm(&mut catalog, &[1, 2, 3, 4]);
     assert_eq!([0, 1, 2].map(|number| catalog.is_generation_discarded(STREAM, number)), [true, false, false]);
     confirm(&mut catalog, &[1, 2, 3]);
     assert_eq!(catalog.moves().cleanup(STREAM).unwrap().excluded_regions, [1, 3]);
@@ -148,7 +150,7 @@ fn source_set_stays_until_all_nodes_know_of_the_move() {
     move_to_pool(&mut catalog, 0);
     switch(&mut catalog);
     assert!(catalog.may_store_shard(EU.region, source));
-    confirm(&mut catalog, &[1, 2, 3, 4]);
+    confirm(&mut catalog, &[1, 2, 3, 4].repeat(2));
     assert!(catalog.must_erase_shard(EU.region, source));
 }
 

@@ -112,7 +112,7 @@ impl Catalog {
         placement.copy_ends.get(&shard).copied().filter(|_| is_intact).unwrap_or(Seq::ZERO)
     }
 
-    /// Whether a stream's copy will never be used again. A true result is final, even on a lagging replica.
+    /// Whether a stream's copy may be deleted. A true result is final, even on a lagging replica.
     pub fn is_generation_discarded(&self, stream: StreamId, generation: u32) -> bool {
         let row = self.stream(stream).or_else(|| self.stream_deletion(stream).map(|row| &row.stream));
         let is_target = |pending: &StreamMove| {
@@ -121,6 +121,10 @@ impl Catalog {
         self.moves.last_generations.get(&stream).is_some_and(|last| generation <= *last)
             && row.is_none_or(|row| row.generation() != generation)
             && !self.moves.get(stream).is_some_and(is_target)
+            && self
+                .moves
+                .cleanup(stream)
+                .is_none_or(|cleanup| !cleanup.kept_generations.contains(&generation))
     }
 
     /// Returns the stream whose regions and priority a dead-letter stream follows.

@@ -21,6 +21,7 @@ use meridian_groups::compaction::run_group_compaction;
 use meridian_groups::home_failover::run_home_follower;
 use meridian_groups::manager::GroupManager;
 use meridian_groups::queue::resume::run_queue_resumer;
+use meridian_groups::tenant_move::run_tenant_mover;
 use meridian_metering::billing::gauges::run_billing_gauge_updates;
 use meridian_metering::billing::state::BillingManager;
 use meridian_metering::quota_task::run_quota_sync;
@@ -142,6 +143,7 @@ impl ClientServers {
         tasks.spawn(groups.clone().run_transaction_monitor());
         tasks.spawn(run_queue_resumer(groups.clone()));
         tasks.spawn(run_home_follower(groups.clone()));
+        tasks.spawn(run_tenant_mover(groups.clone()));
         tasks.spawn(run_group_compaction(groups.clone()));
         tasks.spawn(run_quota_sync(billing.metering_service().clone()));
         tasks.spawn(billing.metering_service().clone().run_metering());

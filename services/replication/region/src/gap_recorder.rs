@@ -171,7 +171,10 @@ fn lane_of_needed_copy(state: &Catalog, stored: Lane, dropped: &DroppedLaneSumma
     // A copy starts with an empty frame for the events that were deleted or evicted before the move.
     let is_deleted_prefix =
         number > 0 && dropped.payload_bytes == 0 && state.tiers().of_stream(stored.stream).next().is_none();
-    if is_deleted_prefix || state.is_generation_discarded(stored.stream, number) {
+    if is_deleted_prefix
+        || number < state.active_generation(stored.stream).number
+        || state.is_generation_discarded(stored.stream, number)
+    {
         return None;
     }
     state.active_generation(stored.stream).logical_lane(stored).or_else(|| {

@@ -40,9 +40,7 @@ async fn confirm_due_cleanups(admin: &Admin, purges: bool) -> Result<(), Box<dyn
     let due: Vec<v1::CatalogMoveCleanup> = catalog
         .moves()
         .cleanups()
-        .filter(|cleanup| {
-            cleanup.excluded_regions.is_empty() != purges && !cleanup.confirmed_nodes.contains(&node)
-        })
+        .filter(|cleanup| needs_purge(cleanup) == purges && !cleanup.confirmed_nodes.contains(&node))
         .take(MAX_CLEANUPS_PER_COMMAND)
         .cloned()
         .collect();
@@ -73,6 +71,11 @@ async fn confirm_due_cleanups(admin: &Admin, purges: bool) -> Result<(), Box<dyn
     Ok(())
 }
 
+/// While a replaced copy is kept, nodes confirm only that they know of the switch.
+fn needs_purge(cleanup: &v1::CatalogMoveCleanup) -> bool {
+    cleanup.kept_generations.is_empty() && !cleanup.excluded_regions.is_empty()
+}
+
 /// Returns the shards of the cleanups' sets that `region` stores.
 fn shards_with_copies(
     catalog: &Catalog,
@@ -94,7 +97,8 @@ pub(super) async fn discarded_lanes(admin: &Admin, stream: StreamId) -> Result<V
     let mut lanes = run_blocking(move || reader.stored().lanes_of(stream)).await?;
     lanes.retain(|(lane, state)| {
         state.start_offset < state.end_offset
-            && catalog.is_generation_discarded(stream, lane.partition.generation())
+            && (lane.partition.generation() < catalog.active_generation(stream).number
+                || catalog.is_generation_discarded(stream, lane.partition.generation()))
     });
     let rows = lanes.into_iter().map(|(lane, state)| v1::LaneEnds {
         lane: Some(Lane { partition: lane.partition.logical(), ..lane }.into()),

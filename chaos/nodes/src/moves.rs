@@ -12,7 +12,8 @@ use crate::conversions::with_crash;
 use crate::plan::moves::{Change, StreamMove};
 use crate::violation::{Invariant, Violation};
 
-pub const STEP_MESSAGE: &str = "stream move step";
+/// Matches the steps of both streams and tenants.
+pub const STEP_MESSAGE: &str = "move step";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Faults and overlapping transactions may hold up a move for longer. It must then finish after the workloads.
 const TIMEOUT_UNDER_LOAD: Duration = Duration::from_secs(45);

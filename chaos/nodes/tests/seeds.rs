@@ -206,11 +206,12 @@ fn moves_survive_a_crash_after_each_step() {
 
 #[test]
 fn moves_erase_an_excluded_region_which_can_return() {
-    for change in ["RestrictStream", "RestrictTenant"] {
-        let counters =
-            ["restriction: absent from the excluded region", "restriction: the region publishes again"];
-        next_seed_reaches("800000", &["3 x 1", change], &counters);
-    }
+    next_seed_reaches("800000", &["3 x 1", "RestrictStream"], &["restriction: the region publishes again"]);
+    next_seed_reaches(
+        "800000",
+        &["3 x 1", "RestrictTenant"],
+        &["restriction: absent from the excluded region"],
+    );
 }
 
 #[test]

@@ -15,6 +15,7 @@ const FIRST_MOVING_SEED: u64 = 800_000;
 const SEED_SALT: u64 = 0x6d6f_7665_7300_0000;
 /// The steps that nodes log during a move.
 const STEPS: [&str; 6] = ["copying", "copied", "begun", "fenced", "prepared", "ended"];
+const TENANT_STEPS: [&str; 4] = ["PHASE_PREPARING", "PHASE_COPYING", "PHASE_SWITCHED", "PHASE_PURGING"];
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -31,6 +32,7 @@ pub enum Change {
     Cancel,
     /// The Restriction workload excludes the last region, and then adds it again.
     RestrictStream,
+    /// The same for the tenant, which the region cannot store again.
     RestrictTenant,
 }
 
@@ -74,13 +76,16 @@ impl Plan {
         };
         let first_step = random.random_range(0..STEPS.len());
         for index in 0..count {
-            let crash = Crash {
+            let mut crash = Crash {
                 after_step: STEPS[(first_step + index) % STEPS.len()].to_owned(),
                 region: random.random_bool(0.4).then(|| pick(random, self.region_names()).to_owned()),
                 loses_power: random.random_bool(0.5),
                 for_ms: pick(random, &[0, 0, 0, 12_000]),
             };
             let change = if count == STEPS.len() { Change::Shards } else { pick(random, changes) };
+            if change == Change::RestrictTenant && random.random_bool(0.5) {
+                crash.after_step = pick(random, &TENANT_STEPS).to_owned();
+            }
             self.moves.push(StreamMove { change, crash });
         }
     }
@@ -115,7 +120,7 @@ mod tests {
     #[test]
     fn seeds_crash_each_kind_of_move_after_every_step() {
         let plans = (FIRST_MOVING_SEED..).map(Plan::from_seed).filter(|plan| !plan.moves.is_empty());
-        let plans: Vec<_> = plans.take(1000).collect();
+        let plans: Vec<_> = plans.take(2000).collect();
         plans.iter().for_each(|plan| plan.validate().unwrap());
         for change in [Change::Shards, Change::Priority, Change::RestrictStream, Change::RestrictTenant] {
             for step in STEPS {

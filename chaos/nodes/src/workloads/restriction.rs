@@ -30,12 +30,8 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let writer = &Writer::create(context, "restriction").await?;
     let (&excluded, allowed) = context.regions().split_last().expect("there is a region");
     let end_of_history = writer.mark_end().await;
-    if find_event_on_disk(writer, excluded).is_none() {
-        read_to(writer, excluded, &mut Reading::default(), &end_of_history).await;
-        find_event_on_disk(writer, excluded).ok_or_else(|| {
-            Invariant::Progress.violated(format!("the search finds no event in {excluded}"))
-        })?;
-    }
+    find_event_on_disk(writer, excluded)
+        .ok_or_else(|| Invariant::Progress.violated(format!("the search finds no event in {excluded}")))?;
     let (group, partition) =
         (context.name("stopped"), TopicPartition { topic: writer.stream.clone(), index: 0 });
     read_to(writer, allowed[0], &mut Reading::default(), &end_of_history).await;
@@ -61,10 +57,11 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     };
     let replay = async {
         join(publish, operate).await.1?;
-        let mut cursor = writer.end_of(&writer.stream).await;
+        let mut cursor = end_of_history.clone();
         acknowledged_events(&writer.sent()).for_each(|(_, position)| position.include_in(&mut cursor));
         let end = end.get_or_init(|| cursor);
-        let replays = context.regions().iter().map(|&region| async move {
+        let regions = if is_permanent(context) { allowed } else { context.regions() };
+        let replays = regions.iter().map(|&region| async move {
             let mut reading = Reading::new(format!("the final reader in {region}"));
             read_to(writer, region, &mut reading, end).await;
             (reading, None)
@@ -90,6 +87,10 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     }
     let violations = History { live, replays, deletable_before: None }.check(&writer.sent());
     Ok(writer.finish(violations))
+}
+
+fn is_permanent(context: &Context) -> bool {
+    context.cluster.plan.moves[0].change == Change::RestrictTenant
 }
 
 fn find_event_on_disk(writer: &Writer<'_>, region: &str) -> Option<String> {
@@ -119,6 +120,9 @@ async fn exclude_and_add_again(writer: &Writer<'_>, excluded: &str, allowed: &st
         );
     }
     writer.count("absent from the excluded region");
+    if is_permanent(context) {
+        return Ok(());
+    }
 
     Box::pin(set_regions(writer, "--all-regions")).await?;
     loop {

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::catalog::{Catalog, MovePhase, StreamRow};
-use meridian_types::{RegionId, ShardRange};
+use meridian_metadata::catalog::{Catalog, MovePhase, StreamRow, TenantRow, is_placed_as_configured};
+use meridian_types::{RegionId, ShardRange, StreamId, TenantId, listed};
 use meridian_wire::v1;
 use meridian_wire::v1::stream_move::State as MoveState;
 use meridian_wire::v1::stream_region::State;
@@ -51,8 +51,50 @@ pub(crate) fn move_status(catalog: &Catalog, row: &StreamRow) -> Option<v1::Stre
 
 /// Lists the regions of a stream's destination, and those that still have a copy or once had one.
 pub(crate) fn stream_regions(catalog: &Catalog, row: &StreamRow) -> Vec<v1::StreamRegion> {
-    let listed = regions_to_wire(catalog, destination_shards(catalog, row));
-    with_remaining_copies(catalog, listed, |region| state_of_copy(catalog, row, region))
+    let members = regions_to_wire(catalog, destination_shards(catalog, row));
+    with_remaining_copies(catalog, members, |region| state_of_copy(catalog, row, region))
+}
+
+/// Iterates over a tenant's streams that are not yet, or not only, where they should be.
+fn misplaced_streams(catalog: &Catalog, tenant: TenantId) -> impl Iterator<Item = &StreamRow> {
+    let moving = catalog.moves().iter().filter_map(move |pending| catalog.stream(pending.stream));
+    let erasing = catalog.moves().cleanups().filter(|cleanup| !cleanup.excluded_regions.is_empty());
+    moving
+        .filter(move |row| row.tenant == tenant && !is_placed_as_configured(catalog, row))
+        .chain(erasing.filter_map(move |cleanup| catalog.stream(StreamId(cleanup.stream_id))))
+        .filter(move |row| row.tenant == tenant)
+        .map(|row| &**row)
+}
+
+/// Like [`stream_regions`], for a tenant's state and all its streams.
+pub(crate) fn tenant_regions(catalog: &Catalog, tenant: &TenantRow) -> Vec<v1::StreamRegion> {
+    if let Some(pending) = catalog.tenant_move(tenant.id).filter(|pending| !pending.regions.is_empty()) {
+        let regions = catalog.event_storing_regions().map(|region| {
+            let state = if pending.regions.contains(&region.name) { State::Active } else { State::Draining };
+            v1::StreamRegion { name: region.name.to_string(), state: state.into(), corrupt_nodes: Vec::new() }
+        });
+        return regions.collect();
+    }
+    with_remaining_copies(catalog, regions_to_wire(catalog, tenant.shard_set_shards), |region| {
+        misplaced_streams(catalog, tenant.id).filter_map(|row| state_of_copy(catalog, row, region)).min()
+    })
+}
+
+pub(crate) fn tenant_move_progress(catalog: &Catalog, tenant: &TenantRow) -> String {
+    match catalog.tenant_move(tenant.id) {
+        Some(pending) if !pending.blocked_by.is_empty() => pending.blocked_by.clone(),
+        Some(pending) => {
+            format!(
+                "the state of its groups is moving; unconfirmed nodes: {}",
+                listed(catalog.unconfirmed_nodes_of(pending))
+            )
+        }
+        None if tenant.shard_set_shards.is_none() => String::new(),
+        None => match misplaced_streams(catalog, tenant.id).count() {
+            0 => String::new(),
+            count => format!("streams left to move: {count}"),
+        },
+    }
 }
 
 /// Returns the state of a region that the stream's destination excludes.
@@ -72,14 +114,14 @@ fn state_of_copy(catalog: &Catalog, row: &StreamRow, region: RegionId) -> Option
 /// Adds the regions that have a `state` to a restriction's list. The earlier of two states applies.
 fn with_remaining_copies(
     catalog: &Catalog,
-    listed: Vec<v1::StreamRegion>,
+    members: Vec<v1::StreamRegion>,
     state: impl Fn(RegionId) -> Option<State>,
 ) -> Vec<v1::StreamRegion> {
-    if listed.is_empty() {
-        return listed;
+    if members.is_empty() {
+        return members;
     }
     let mut by_name: BTreeMap<String, v1::StreamRegion> =
-        listed.into_iter().map(|row| (row.name.clone(), row)).collect();
+        members.into_iter().map(|row| (row.name.clone(), row)).collect();
     let regions = catalog.regions().filter_map(|region| {
         let row = by_name.remove(region.name.as_str());
         let copy = state(region.id).filter(|_| !region.is_removed());

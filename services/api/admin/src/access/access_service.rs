@@ -22,7 +22,8 @@ use super::survival::{set_survival, survival_status, survival_to_wire};
 use crate::access::new_key::build_stored_key;
 use crate::admin::Admin;
 use crate::homes::probes::reaches_majority;
-use crate::stream_message::regions_to_wire;
+use crate::move_messages::{tenant_move_progress, tenant_regions};
+use crate::streams::move_stream::wait_for_switch;
 use meridian_gateway::Gateway;
 use meridian_gateway::audit::changes::AuditedCallOutcome;
 use meridian_gateway::audit::request::NewKeyId;
@@ -211,6 +212,11 @@ impl AccessApi {
             .gateway()
             .commit_change(CatalogChange::ShardSets(ShardSetChange::RestrictTenant { tenant, regions }))
             .await?;
+        Box::pin(wait_for_switch(&self.0, move |catalog| {
+            let mut moving = catalog.moves().iter().filter_map(|pending| catalog.stream(pending.stream));
+            catalog.tenant_move(tenant).is_some() || moving.any(|row| row.tenant == tenant)
+        }))
+        .await;
         Ok(v1::SetTenantRegionsResponse {})
     }
 
@@ -259,7 +265,8 @@ impl AccessApi {
             .filter(|row| self.0.gateway().can_see_tenant(&row.name));
         let rows = rows.map(|row| v1::Tenant {
             name: row.name.to_string(),
-            regions: regions_to_wire(&state, row.shard_set_shards),
+            regions: tenant_regions(&state, row),
+            move_progress: tenant_move_progress(&state, row),
             regions_locked: row.regions_locked,
             kafka_defaults: state.homes().kafka_defaults(row.id),
             survival: state.homes().domain(row.id).map(|domain| survival_to_wire(&state, domain)),

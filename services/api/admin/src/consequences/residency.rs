@@ -17,7 +17,7 @@ pub(super) struct Residency {
     allowed: BTreeSet<RegionId>,
     /// The allowed regions that are not leaving the cluster.
     pub lasting: BTreeSet<RegionId>,
-    is_restricted: bool,
+    pub is_restricted: bool,
 }
 
 impl Residency {
@@ -65,8 +65,11 @@ pub(super) fn compare_residency(
     let stays_in_cluster = |id: &RegionId| after.region(*id).is_some_and(|row| row.removal.is_none());
     let erasing = region_names(after, old.lasting.difference(&new.lasting).copied().filter(stays_in_cluster));
     if !erasing.is_empty() {
-        let permanence =
-            if after.has_feature_level(FeatureLevel::V0_4) { "" } else { ", which cannot be added again" };
+        let permanence = if object.is_stream() && after.has_feature_level(FeatureLevel::V0_4) {
+            ""
+        } else {
+            ", which cannot be added again"
+        };
         let effect = format!(
             "be erased in {erasing}{permanence}; clients there stop, and their regional groups and queues end"
         );

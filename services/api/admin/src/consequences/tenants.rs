@@ -1,11 +1,11 @@
 //! Consequences for tenants: deletion, regions, the region lock and `--survive region`.
 
-use meridian_metadata::catalog::{CommandOutcome, TenantRow};
+use meridian_metadata::catalog::{Catalog, CommandOutcome, TenantRow};
 use meridian_wire::v1::consequence::Kind;
 
 use super::change::Change;
 use super::report::{Object, Report, region_names};
-use super::residency::compare_residency;
+use super::residency::{Residency, compare_residency};
 
 pub(super) fn compare(change: Change<'_>, report: &mut Report) {
     let Change { before, after } = change;
@@ -27,7 +27,8 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
             }
             continue;
         };
-        // A tenant has no streams at its first restriction, so that erases nothing.
+        compare_pending_restriction(change, old, &tenant, report);
+        // A first restriction that applies at once is that of a tenant without streams, so it erases nothing.
         if old.shard_set_shards.is_some() {
             compare_residency(change, [old.shard_set_shards, new.shard_set_shards], &tenant, report);
         }
@@ -36,6 +37,40 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
         }
         compare_survival(change, old, &tenant, report);
     }
+}
+
+fn compare_pending_restriction(change: Change<'_>, row: &TenantRow, tenant: &Object, report: &mut Report) {
+    let requested = |catalog: &Catalog| {
+        catalog.tenant_move(row.id).map(|pending| pending.regions.clone()).unwrap_or_default()
+    };
+    let (old, new) = (requested(change.before), requested(change.after));
+    if old == new || change.affects_topology() {
+        return;
+    }
+    if new.is_empty() {
+        if !Residency::of(change.after, row.shard_set_shards).is_restricted {
+            report.add(
+                Kind::DataLeavesRegion,
+                tenant,
+                "stay in all regions, because its pending restriction is cancelled",
+            );
+        }
+        return;
+    }
+    let excluded = change.after.event_storing_regions().filter(|region| !new.contains(&region.name));
+    let excluded = region_names(change.after, excluded.map(|region| region.id));
+    if !excluded.is_empty() {
+        let effect = format!(
+            "be erased in {excluded}, which cannot be added again; clients there stop, and their regional groups and queues end"
+        );
+        report.add(Kind::DataErased, tenant, effect);
+    }
+    if new.len() == 1 && !excluded.is_empty() {
+        report.add(Kind::GuaranteeWeakened, tenant, "be stored in only one region, and not survive its loss");
+    }
+    let effect = "move its streams and groups to other shards in the background, which takes disk space and traffic \
+                  between regions for a second copy, and pauses clients briefly";
+    report.add(Kind::ClientsStopped, tenant, effect);
 }
 
 fn compare_survival(change: Change<'_>, row: &TenantRow, tenant: &Object, report: &mut Report) {

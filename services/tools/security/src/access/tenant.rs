@@ -18,13 +18,15 @@ use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion, 
 /// Conversions cannot be undone, so `--convert-streams` waits this long to learn whether the goal would be refused.
 const CONVERSION_REVIEW_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
+const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Tenant commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a tenant. Succeeds if the tenant already exists.
     Create(CreateTenantArgs),
     /// Change the regions that store a tenant's data, the failure that it survives, or its defaults for Kafka clients.
-    /// Settings that you omit are unchanged. A tenant can first be restricted to regions only while it has no streams.
+    /// Settings that you omit are unchanged. Existing streams move to the new regions in the background.
     Update(UpdateTenantArgs),
     /// List the tenants in which you have any permission.
     List(ListArgs),
@@ -190,6 +192,7 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
         return Ok(CommandExitCode::Ok);
     }
     if args.wait {
+        wait_until_moved(&admin, name).await?;
         regions::wait_until_copies_erased(|| admin.tenant_regions(name)).await?;
     }
     match regions::region_states(&admin.tenant_regions(name).await?) {
@@ -199,10 +202,26 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
     Ok(CommandExitCode::Ok)
 }
 
+async fn wait_until_moved(admin: &Admin, name: &str) -> Result<(), CommandFailure> {
+    let mut reported = String::new();
+    let is_moving = |tenant: &Tenant| tenant.name == name && !tenant.move_progress.is_empty();
+    while let Some(tenant) = admin.list_tenants().await?.into_iter().find(is_moving) {
+        if tenant.move_progress != reported {
+            reported = tenant.move_progress;
+            eprintln!("waiting for tenant {name}: {reported}");
+        }
+        tokio::time::sleep(MOVE_POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
 fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
     let mut row = json!({ "name": tenant.name });
     if !tenant.regions.is_empty() {
         row["regions"] = json!(regions::region_states(&tenant.regions));
+    }
+    if !tenant.move_progress.is_empty() {
+        row["move_progress"] = json!(tenant.move_progress);
     }
     if tenant.regions_locked {
         row["regions_locked"] = true.into();
@@ -242,6 +261,9 @@ fn tenant_to_text(tenant: &Tenant) -> String {
     }
     if let (Some(survival), Some(status)) = (&tenant.survival, &tenant.survival_status) {
         settings += &format!("\tSurvives: {}", describe_survival(survival, status));
+    }
+    if !tenant.move_progress.is_empty() {
+        settings += &format!("\tMoving: {}", tenant.move_progress);
     }
     if is_restricted || !settings.is_empty() { format!("{name}\t{regions}{settings}") } else { name.clone() }
 }

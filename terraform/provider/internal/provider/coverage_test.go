@@ -58,6 +58,7 @@ var exclusions = map[string]string{
 	"TopologyService.SetShardCount":  "It cannot be undone, and applies only to streams created afterwards: `meridian shard grow`.",
 	"TopologyService.FailOverRegion": "A one-time action: `meridian region failover`.",
 	"TopologyService.FailBackRegion": "A one-time action: `meridian region failback`.",
+	"TopologyService.MoveStream":     "A one-time action: `meridian stream move --shards`.",
 
 	"TieringService.FillStream":      "A one-time action: `meridian stream fill`.",
 	"TieringService.RotateTenantKey": "A one-time action: `meridian tenant rotate-key`.",

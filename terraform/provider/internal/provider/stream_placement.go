@@ -41,13 +41,13 @@ func regionsAttribute(description string) schema.SetAttribute {
 
 func streamRegions() schema.SetAttribute {
 	return regionsAttribute("Regions that may store the stream's events. Defaults to all regions that the tenant may use. " +
-		"You can change it only if the stream was created with `regions`, or with a low or high `priority`.")
+		"A change can move the stream to other shards, which continues after the apply.")
 }
 
 func streamPriority() schema.StringAttribute {
 	return schema.StringAttribute{Optional: true, Validators: enumValidators(v1.StreamPriority(0)),
 		MarkdownDescription: "The stream's share of a saturated link between regions: `low`, `normal` (the default) or `high`. " +
-			"You can change it under the same condition as `regions`."}
+			"A change can move the stream, as one of `regions` does."}
 }
 
 // regionNames returns the names in a set, sorted.

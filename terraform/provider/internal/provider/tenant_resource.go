@@ -50,7 +50,7 @@ func (*tenantModel) schema() schema.Schema {
 				PlanModifiers:       []planmodifier.String{replaceWithWarning("A tenant cannot be renamed.")},
 				MarkdownDescription: "Name of the tenant. Changing it replaces the tenant."},
 			"regions": regionsAttribute("Regions that may store the tenant's streams, dead letters and group state. Defaults to all regions. " +
-				"You can first set it only while the tenant has no streams. If you never set it, Terraform leaves the tenant's regions unchanged."),
+				"Existing streams move in the background, and a removed region cannot return. If you never set it, Terraform leaves the tenant's regions unchanged."),
 			"regions_locked": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Whether the cluster refuses to add regions to the tenant, which must be restricted. " +
 					"Only `false` unlocks it. If you omit or remove the attribute, the lock stays unchanged."},

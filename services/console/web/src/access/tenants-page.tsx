@@ -29,7 +29,7 @@ const isBuiltIn = ({ name }: Tenant) => [SYSTEM_TENANT, 'default'].includes(name
 const regionsArgs = (before: readonly string[], after: readonly string[]) =>
   placementArgs({ ...DEFAULT_PLACEMENT, regions: before }, { ...DEFAULT_PLACEMENT, regions: after });
 const REGIONS_HINT =
-  "The tenant's streams, dead letters and consumer group state stay in the selected regions. Select none to use all regions. A tenant can first be restricted only while it has no streams.";
+  "The tenant's streams, dead letters and consumer group state stay in the selected regions. Select none to use all regions. Existing streams move in the background.";
 
 const regionsLink = ({ name }: Tenant) =>
   name !== SYSTEM_TENANT && (

@@ -157,7 +157,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
       {mayDeleteEvents && <ErrorAlert apiError={losses.apiError} />}
       <TieringFields value={labels} onChange={setLabels} />
       <MinRegionsField value={regions} onChange={setRegions} />
-      {before.shards !== undefined && <PlacementFields value={placement} onChange={setPlacement} />}
+      <PlacementFields value={placement} onChange={setPlacement} />
       <CompactionFields value={labels} onChange={setLabels} />
       <LabelsField value={labels} onChange={setLabels} />
     </FormDialog>

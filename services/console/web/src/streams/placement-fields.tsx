@@ -59,7 +59,7 @@ export function PlacementFields({ value, onChange }: PlacementFieldsProps) {
   return (
     <>
       <RegionsField
-        hint="Select none to store the stream in every region that its tenant may use. Clients must connect to a region that stores the stream. Only a stream that is created with regions, or with a low or high priority, can change these two settings later."
+        hint="Select none to store the stream in every region that its tenant may use. Clients must connect to a region that stores the stream. A later change can copy the stream to other shards."
         value={value.regions}
         onChange={(regions) => onChange({ ...value, regions })}
       />

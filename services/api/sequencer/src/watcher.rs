@@ -110,7 +110,7 @@ impl OrderWatcher {
         self.update_read_sources();
         let region = self.sequencer.read_router.shard_host().local_origin().region;
         for (stream, home) in self.catalog.homes().iter_ordered_streams() {
-            // Wake the stream if it is new, its home changed or it gained partitions, because it may have received
+            // Wake the stream if it is new, its home or shards changed or it gained partitions, because it may have received
             // events before this node knew of the change.
             let partitions = |catalog: &Catalog| catalog.stream(stream).map(|row| row.settings.partitions);
             // A fill can supply the last order records of an idle stream.
@@ -120,6 +120,7 @@ impl OrderWatcher {
                 .homes()
                 .home_of_ordered_stream(stream)
                 .is_none_or(|previous| previous.revision != home.revision)
+                || previous.homes().write_revision(stream) != self.catalog.homes().write_revision(stream)
                 || partitions(&previous) != partitions(&self.catalog)
                 || tier_version(&previous) != tier_version(&self.catalog)
                 || previous.restores().last_shard_restore() != self.catalog.restores().last_shard_restore()

@@ -157,8 +157,11 @@ async fn write_next_order_record(
     if local == home.origin {
         add_holes_to_next_cut(&catalog, &row, ordered, &mut record.lane_end_offsets);
     }
+    // A moved stream may have lost a vote in one of its earlier shards.
+    let may_have_lost_votes = catalog.shard_era(leader.id) > 0
+        || (row.generation() > 0 && catalog.restores().last_shard_restore() > 0);
     if home.pending_move.is_some()
-        && catalog.shard_era(leader.id) > 0
+        && may_have_lost_votes
         && local != home.origin
         && home.voters.contains(&local)
     {

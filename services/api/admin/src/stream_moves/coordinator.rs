@@ -1,0 +1,286 @@
+//! Drives each move from the placement leader of the target's first region. Any region ends a switch that takes too long.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use meridian_metadata::catalog::{
+    CatalogChange, CommandOutcome, MoveChange, MovePhase, check_may_switch, log_ends_to_wire,
+};
+use meridian_types::{Seq, ShardId, StreamId};
+use meridian_wire::{ApiError, Reason, v1};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::layout::{MoveLayout, blocked, regions_of};
+use super::round::{CopyState, Round};
+use super::survey::Survey;
+use crate::admin::Admin;
+use crate::homes::mover::is_placement_leader;
+use crate::operate::diverged_mirrors::check_no_divergence;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the coordinator keeps the publishers paused.
+const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long another region waits before it resumes the writes in the source.
+const ABANDONED_SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The longest wait after a failed switch, and the wait before a mismatch discards the copy.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+const TIMEOUT_FAILURE: &str = "the regions did not confirm the copy in time; check `meridian lag`";
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Coordinate { generation: u32 },
+    WatchSwitch { revision: u64 },
+}
+
+/// Carries out this region's part in the moves of streams. Never returns.
+pub async fn run_stream_moves(admin: Admin) {
+    let (mut applied, mut tasks) =
+        (admin.catalog().watch_applied_entry_count(), JoinSet::<(StreamId, Task)>::new());
+    let (mut running, local) =
+        (BTreeSet::<(StreamId, Task)>::new(), admin.shard_host().local_origin().region);
+    loop {
+        tokio::select! {
+            biased;
+            Some(Ok(key)) = tasks.join_next() => running.retain(|other| *other != key),
+            Ok(()) = applied.changed() => {}
+            () = sleep(POLL_INTERVAL) => {}
+        }
+        let catalog = admin.catalog().state();
+        for pending in catalog.moves().running().filter(|_| is_placement_leader(&admin)) {
+            let stream = pending.stream;
+            let is_coordinator = catalog
+                .target_row(stream)
+                .is_some_and(|row| regions_of(&catalog, &row).first() == Some(&local));
+            let task = match pending.phase {
+                _ if is_coordinator => Task::Coordinate { generation: pending.target.generation },
+                MovePhase::Switching { revision } => Task::WatchSwitch { revision },
+                _ => continue,
+            };
+            if running.insert((stream, task)) {
+                tasks.spawn(run_task(admin.clone(), stream, task).boxed());
+            }
+        }
+    }
+}
+
+async fn run_task(admin: Admin, stream: StreamId, task: Task) -> (StreamId, Task) {
+    match task {
+        Task::Coordinate { generation } => {
+            let coordinator = Coordinator {
+                admin: admin.clone(),
+                stream,
+                generation,
+                state: CopyState::default(),
+                switch_retry_delay: RETRY_DELAY,
+                lacked_leaders: true,
+            };
+            tokio::select! {
+                biased;
+                () = coordinator.run() => {}
+                () = report_progress(&admin, stream, generation) => {}
+            }
+        }
+        Task::WatchSwitch { revision } => {
+            sleep(ABANDONED_SWITCH_TIMEOUT).await;
+            let end =
+                v1::CatalogEndSwitch { revision, failure: TIMEOUT_FAILURE.to_owned(), log_ends: Vec::new() };
+            if admin.catalog().state().homes().write_revision(stream) == revision
+                && let Err(error) = propose(&admin, stream, MoveChange::EndSwitch(end)).await
+            {
+                tracing::debug!(%stream, %error, "failed to end an abandoned switch; retrying");
+            }
+        }
+    }
+    (stream, task)
+}
+
+/// Records the copied bytes until this node is no longer the placement leader, which also ends a long round.
+async fn report_progress(admin: &Admin, stream: StreamId, generation: u32) {
+    while is_placement_leader(admin) {
+        sleep(PROGRESS_INTERVAL).await;
+        let layout = MoveLayout::new(admin.catalog().state(), stream, generation).ok();
+        let Some(layout) = layout.filter(|layout| layout.switch_revision.is_none()) else { continue };
+        let survey = Survey::collect(admin, &layout, false).boxed().await;
+        let ((copied_bytes, total_bytes), recorded) =
+            (survey.copied_and_total_bytes(&layout), recorded_progress(admin, stream, generation));
+        let progress = v1::CatalogMoveProgress { copied_bytes, total_bytes, ..recorded.clone() };
+        if progress != recorded && survey.check_complete(&layout).is_ok() {
+            let _ = propose(admin, stream, MoveChange::RecordProgress(progress)).await;
+        }
+    }
+}
+
+fn recorded_progress(admin: &Admin, stream: StreamId, generation: u32) -> v1::CatalogMoveProgress {
+    let recorded = admin.catalog().state().moves().get(stream).map(|pending| pending.progress.clone());
+    v1::CatalogMoveProgress { generation, ..recorded.unwrap_or_default() }
+}
+
+/// Returns whether the command had an effect.
+async fn propose(admin: &Admin, stream: StreamId, change: MoveChange) -> Result<bool, ApiError> {
+    let outcome =
+        admin.gateway().propose_change(CatalogChange::from_move_change(stream, change)).boxed().await?;
+    Ok(outcome == CommandOutcome::ShardSetsChanged(true))
+}
+
+fn log_step(layout: &MoveLayout, step: &'static str) {
+    tracing::info!(stream = %layout.row.name, step, "stream move step");
+}
+
+struct Coordinator {
+    admin: Admin,
+    stream: StreamId,
+    generation: u32,
+    state: CopyState,
+    switch_retry_delay: Duration,
+    /// Whether the recorded obstacle may be a missing leader, which must not stay on display during a long round.
+    lacked_leaders: bool,
+}
+
+impl Coordinator {
+    /// Returns once the generation is active or discarded, or this node is no longer the placement leader.
+    async fn run(mut self) {
+        if let Ok(layout) = self.layout() {
+            log_step(&layout, "copying");
+        }
+        while is_placement_leader(&self.admin) && self.recorded_obstacle().is_some() {
+            if let Err(error) = self.advance().boxed().await {
+                tracing::debug!(stream = %self.stream, %error, "a stream's move is waiting");
+                self.record_obstacle(error.message).await;
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    fn layout(&self) -> Result<MoveLayout, ApiError> {
+        MoveLayout::new(self.admin.catalog().state(), self.stream, self.generation)
+    }
+
+    /// Returns `None` once the generation is no longer being copied.
+    fn recorded_obstacle(&self) -> Option<String> {
+        let catalog = self.admin.catalog().state();
+        let pending = catalog
+            .moves()
+            .get(self.stream)
+            .filter(|pending| pending.target.generation == self.generation)?;
+        Some(pending.progress.waiting_for.clone())
+    }
+
+    fn progress(&self, waiting_for: String) -> v1::CatalogMoveProgress {
+        v1::CatalogMoveProgress {
+            waiting_for,
+            ..recorded_progress(&self.admin, self.stream, self.generation)
+        }
+    }
+
+    async fn record_obstacle(&self, obstacle: String) {
+        if self.recorded_obstacle().is_some_and(|recorded| recorded != obstacle) {
+            // The status is informational, and the next round sends it again.
+            let _ =
+                propose(&self.admin, self.stream, MoveChange::RecordProgress(self.progress(obstacle))).await;
+        }
+    }
+
+    async fn advance(&mut self) -> Result<(), ApiError> {
+        let layout = self.layout()?;
+        let result = match layout.switch_revision {
+            Some(revision) => self.switch(&layout, revision).boxed().await,
+            None => self.catch_up(&layout).boxed().await,
+        };
+        match result {
+            Err(error) if error.reason == Reason::Damaged => {
+                // Another copy would not match a diverged mirror either.
+                self.check_mirrors(&layout).await?;
+                tracing::warn!(stream = %layout.row.name, %error, "a stream's copy does not match, so its move will start again");
+                self.record_obstacle(error.message.clone()).await;
+                sleep(MAX_RETRY_DELAY).await;
+                propose(&self.admin, self.stream, MoveChange::Restart(self.progress(error.message)))
+                    .await
+                    .map(drop)
+            }
+            result => result,
+        }
+    }
+
+    async fn check_mirrors(&self, layout: &MoveLayout) -> Result<(), ApiError> {
+        let (lanes, action) =
+            (Vec::from_iter(layout.routes.keys().copied()), format!("move stream {}", layout.row.name));
+        check_no_divergence(&self.admin, &lanes, &action).boxed().await
+    }
+
+    /// Returns the target's log ends, and why the writes must not switch now.
+    async fn round(
+        &mut self,
+        layout: &MoveLayout,
+        includes_state: bool,
+    ) -> Result<(BTreeMap<ShardId, Seq>, Option<String>), ApiError> {
+        let survey = Survey::collect(&self.admin, layout, includes_state).boxed().await;
+        survey.check_complete(layout).inspect_err(|_| self.lacked_leaders = true)?;
+        if layout.switch_revision.is_some() {
+            log_step(layout, "fenced");
+            if let Some(obstacle) = survey.obstacle {
+                return Err(blocked(obstacle));
+            }
+        }
+        if !self.state.pace.has_caught_up()
+            && layout.switch_revision.is_none()
+            && std::mem::take(&mut self.lacked_leaders)
+        {
+            self.record_obstacle(String::new()).await;
+        }
+        let round =
+            Round { admin: &self.admin, layout, survey: &survey, state: &mut self.state, includes_state };
+        let log_ends = round.run().boxed().await?;
+        Ok((log_ends, survey.obstacle))
+    }
+
+    /// Copies the new events, and begins the switch if few remain.
+    async fn catch_up(&mut self, layout: &MoveLayout) -> Result<(), ApiError> {
+        // The second round copies the producers, so that the switch needs only those that write meanwhile.
+        for includes_state in [false, true] {
+            let (_, obstacle) = self.round(layout, includes_state).await?;
+            if !self.state.pace.has_caught_up() {
+                self.record_obstacle(String::new()).await;
+                return Ok(());
+            }
+            obstacle.map_or(Ok(()), |obstacle| Err(blocked(obstacle)))?;
+            if !includes_state {
+                check_may_switch(&layout.catalog, &layout.row, self.admin.gateway().clock().now())?;
+                self.check_mirrors(layout).await?;
+            }
+        }
+        log_step(layout, "copied");
+        if !propose(&self.admin, self.stream, MoveChange::BeginSwitch(self.generation)).await? {
+            sleep(RETRY_DELAY).await;
+        }
+        Ok(())
+    }
+
+    /// Runs the last round while the writes are paused, and then resumes them in the target or, after a failure, in the source.
+    async fn switch(&mut self, layout: &MoveLayout, revision: u64) -> Result<(), ApiError> {
+        log_step(layout, "begun");
+        let result = timeout(SWITCH_TIMEOUT, self.round(layout, true))
+            .await
+            .unwrap_or_else(|_| Err(blocked(TIMEOUT_FAILURE)));
+        let mut end = v1::CatalogEndSwitch { revision, ..Default::default() };
+        match &result {
+            Ok((log_ends, _)) => {
+                log_step(layout, "prepared");
+                end.log_ends = log_ends_to_wire(log_ends);
+            }
+            Err(error) => end.failure = format!("the last switch failed: {}", error.message),
+        }
+        propose(&self.admin, self.stream, MoveChange::EndSwitch(end)).await?;
+        if self.admin.catalog().state().active_generation(self.stream).number == self.generation {
+            log_step(layout, "ended");
+        } else {
+            // Each attempt pauses the publishers.
+            sleep(self.switch_retry_delay).await;
+            self.switch_retry_delay = (self.switch_retry_delay * 2).min(MAX_RETRY_DELAY);
+        }
+        result.map(drop)
+    }
+}

@@ -1,0 +1,197 @@
+//! Collects the leaders, lane ends and state rows of a move from all regions.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
+use meridian_coordination::content_key::CONTENT_KEY_ROW_PREFIX;
+use meridian_reads::known_barriers::KnownBarriers;
+use meridian_storage::StateRow;
+use meridian_storage::partition_barrier::{BarrierRowKind, PartitionBarrier};
+use meridian_types::{Lane, NodeId, RegionId, ShardId};
+use meridian_wire::v1::copy_step::Action;
+use meridian_wire::{ApiError, v1};
+use tokio::time::{Instant, timeout_at};
+
+use super::layout::{LaneRoute, MoveLayout, blocked, parse_shard};
+use super::steps::{call, row_to_wire, rows_from_wire};
+use crate::admin::Admin;
+use crate::stream_message::region_name;
+
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Default)]
+pub(super) struct Survey {
+    leaders: BTreeMap<(RegionId, ShardId), NodeId>,
+    sources: BTreeMap<(RegionId, Lane), v1::CopyLane>,
+    copies: BTreeMap<(RegionId, Lane), v1::CopyLane>,
+    rows: BTreeMap<ShardId, Vec<StateRow>>,
+    /// Why the writes must not switch now.
+    pub obstacle: Option<String>,
+}
+
+impl Survey {
+    /// Asks all nodes of the move's regions, until every shard has a leader or the time is up.
+    pub async fn collect(admin: &Admin, layout: &MoveLayout, includes_state: bool) -> Self {
+        let (mut survey, mut responses) = (Self::default(), FuturesUnordered::new());
+        for &region in layout.source_regions.union(&layout.target_regions) {
+            for node in admin.reads().nodes_in(|other| other == region) {
+                let response = call(admin, node, layout.step(Action::Survey(true), includes_state));
+                responses.push(response.map(move |result| (region, node, result)).boxed());
+            }
+        }
+        let deadline = Instant::now() + SURVEY_TIMEOUT;
+        while survey.check_complete(layout).is_err()
+            && let Ok(Some((region, node, result))) = timeout_at(deadline, responses.next()).await
+        {
+            if let Err(error) = result.and_then(|result| survey.add(layout, region, node, result)) {
+                tracing::debug!(stream = %layout.row.name, %error, "a node did not report its part of a stream's move");
+            }
+        }
+        survey
+    }
+
+    fn add(
+        &mut self,
+        layout: &MoveLayout,
+        region: RegionId,
+        node: NodeId,
+        result: v1::CopyResult,
+    ) -> Result<(), ApiError> {
+        for source in result.lanes {
+            self.sources.insert((region, layout.route(&source)?.lane), source);
+        }
+        for copy in result.copies {
+            self.copies.insert((region, layout.route(&copy)?.lane), copy);
+        }
+        if !result.obstacle.is_empty() {
+            self.obstacle = Some(result.obstacle);
+        }
+        for report in &result.shards {
+            let shard = parse_shard(report)?;
+            self.leaders.insert((region, shard), node);
+            if shard.origin.region == region || layout.catalog.shard_has_ended(shard) {
+                self.rows.entry(shard).or_default().extend(rows_from_wire(&report.rows));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn leader(&self, layout: &MoveLayout, region: RegionId, shard: ShardId) -> Result<NodeId, ApiError> {
+        self.leaders.get(&(region, shard)).copied().ok_or_else(|| {
+            let (region, shard) = (region_name(&layout.catalog, region), layout.catalog.shard_name(shard));
+            blocked(format!(
+                "region {region} is unreachable, or has no leader for shard {shard}; check `meridian status`"
+            ))
+        })
+    }
+
+    fn check_region(&self, layout: &MoveLayout, region: RegionId) -> Result<(), ApiError> {
+        layout
+            .shards_in(region)
+            .into_iter()
+            .try_for_each(|shard| self.leader(layout, region, shard).map(drop))
+    }
+
+    pub fn check_complete(&self, layout: &MoveLayout) -> Result<(), ApiError> {
+        layout
+            .source_regions
+            .union(&layout.target_regions)
+            .try_for_each(|region| self.check_region(layout, *region))
+    }
+
+    fn source_end(&self, region: RegionId, lane: Lane) -> u64 {
+        self.sources.get(&(region, lane)).map_or(0, |source| source.end)
+    }
+
+    /// Returns how far to copy a lane, and from which nodes. Its shard's origin decides, or else the longest mirror.
+    pub fn goal(&self, layout: &MoveLayout, route: &LaneRoute) -> Result<v1::CopyLane, ApiError> {
+        let LaneRoute { lane, source_shard, target_shard, .. } = *route;
+        let writer =
+            Some(source_shard.origin.region).filter(|_| !layout.catalog.shard_has_ended(source_shard));
+        let mut regions = Vec::from_iter(layout.source_regions.iter().copied());
+        regions.sort_by_key(|&region| {
+            std::cmp::Reverse((
+                Some(region) == writer,
+                self.source_end(region, lane),
+                region == target_shard.origin.region,
+            ))
+        });
+        let first = regions.first().and_then(|region| self.sources.get(&(*region, lane)));
+        let mut goal = v1::CopyLane { lane: Some(lane.into()), ..first.cloned().unwrap_or_default() };
+        for region in regions {
+            goal.nodes.push(self.leader(layout, region, source_shard)?.0);
+            if layout.switch_revision.is_some() && self.source_end(region, lane) > goal.end {
+                let region = region_name(&layout.catalog, region);
+                return Err(blocked(format!(
+                    "region {region} has events of lane {lane} that its origin lacks; run `meridian shard repair`"
+                )));
+            }
+        }
+        Ok(goal)
+    }
+
+    /// Returns where a lane's copy ends in a region.
+    pub fn copy_end(&self, region: RegionId, lane: Lane) -> u64 {
+        self.copies.get(&(region, lane)).map_or(0, |copy| copy.end)
+    }
+
+    /// Estimates the bytes that all of the target's regions have, and the bytes of the source.
+    pub fn copied_and_total_bytes(&self, layout: &MoveLayout) -> (u64, u64) {
+        let (mut copied, mut total) = (0, 0);
+        for &lane in layout.routes.keys() {
+            let bytes_in = |lanes: &BTreeMap<(RegionId, Lane), v1::CopyLane>, region: RegionId| {
+                lanes.get(&(region, lane)).map_or(0, |stored| stored.retained_bytes)
+            };
+            let source = layout
+                .source_regions
+                .iter()
+                .map(|region| bytes_in(&self.sources, *region))
+                .max()
+                .unwrap_or(0);
+            copied += layout
+                .target_regions
+                .iter()
+                .map(|region| bytes_in(&self.copies, *region))
+                .fold(source, u64::min);
+            total += source;
+        }
+        (copied, total)
+    }
+
+    /// Returns the state rows that a target shard needs. Barriers and era fences name no origin, so a custodian gets none
+    /// for its adopted lanes.
+    pub fn rows_for(&self, layout: &MoveLayout, target: ShardId) -> Vec<v1::CopyRow> {
+        let (mut rows, mut barriers) = (BTreeMap::new(), KnownBarriers::default());
+        for (source, row) in
+            self.rows.iter().flat_map(|(source, rows)| rows.iter().map(move |row| (source, row)))
+        {
+            let is_needed = match row.key.starts_with(&CONTENT_KEY_ROW_PREFIX) {
+                true => {
+                    target
+                        == ShardId {
+                            origin: layout.target_row.custodian(source.origin),
+                            no: layout.target_row.first_shard(),
+                        }
+                }
+                false => source.origin == target.origin,
+            };
+            if !is_needed {
+                continue;
+            }
+            if row.key.starts_with(&[BarrierRowKind::Barrier as u8])
+                && let Some(barrier) = PartitionBarrier::from_row(row)
+            {
+                barriers.insert(target.origin, barrier);
+            } else if rows.get(&row.key).is_none_or(|known: &StateRow| known.value < row.value) {
+                // Of two era fences, that of a backup has the higher value.
+                rows.insert(row.key.clone(), row.clone());
+            }
+        }
+        let barrier_rows = barriers
+            .of_origin(target.origin)
+            .map(|barrier| barrier.to_row(BarrierRowKind::Barrier, layout.row.id));
+        rows.into_values().chain(barrier_rows).map(row_to_wire).collect()
+    }
+}

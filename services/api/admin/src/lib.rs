@@ -14,6 +14,7 @@ mod move_messages;
 pub mod operate;
 pub mod read_server;
 pub mod stream_message;
+pub mod stream_moves;
 mod stream_restore;
 pub mod streams;
 mod tiering_messages;

@@ -46,8 +46,8 @@ impl EvictionLimits {
     /// Returns the limits for each uploaded lane. Empty unless the stream is tiered in this region.
     pub fn of_stream(&self, catalog: &Catalog, stream: StreamId) -> BTreeMap<Lane, LaneEviction> {
         let (region, mut evictions) = (self.local_origin.region, BTreeMap::new());
-        // The limits are seqs of the current shards, and would be wrong for the target of a move that ends meanwhile.
-        if !self.is_bucket_verified.load(Ordering::Relaxed) || catalog.moves().is_switching(stream) {
+        // Eviction must not overtake a move's copy. The limits would also be wrong for its target shards.
+        if !self.is_bucket_verified.load(Ordering::Relaxed) || catalog.moves().is_copying(stream) {
             return evictions;
         }
         let Some(tier) = catalog.tiers().get(stream, region) else { return evictions };

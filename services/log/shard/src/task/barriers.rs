@@ -31,7 +31,7 @@ use crate::{
 #[derive(Default)]
 pub(super) struct LeaderBarriers {
     epoch: Option<LeaderEpoch>,
-    /// See [`last_recovered_hlc`].
+    /// The higher of [`last_recovered_hlc`] and the HLCs of copied barriers that were ahead of the log.
     recovered_hlc: Option<Hlc>,
     /// The stream and partition count of every seal.
     seals: BTreeSet<(StreamId, u32)>,
@@ -192,6 +192,16 @@ impl ShardTaskState {
             if self.stored_barrier_keys(&BarrierRowKind::Barrier.key(stream, count)).is_empty() {
                 return Ok(self.task.placement.accepts_events(self.task.shard).then_some(count));
             }
+            // A barrier that a move has copied did not advance this shard's clock.
+            let key = BarrierRowKind::Barrier.key(stream, count);
+            let rows = self
+                .task
+                .index
+                .state_rows(self.task.shard, &key, None, 1)
+                .map_err(|_| PublishRejection::NotLeader)?;
+            let hlc = rows.first().and_then(PartitionBarrier::from_row).map(|barrier| barrier.hlc);
+            self.barriers.recovered_hlc =
+                self.barriers.recovered_hlc.max(hlc.filter(|hlc| *hlc > self.task.replica.last_hlc()));
             self.barriers.barrier_counts.insert(stream, count);
         }
         Ok(None)

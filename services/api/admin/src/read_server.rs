@@ -24,13 +24,14 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
 use crate::homes::cut::local_fenced_end_offsets;
+use crate::stream_moves::steps::handle_step;
 use crate::stream_restore::lane_ends::local_settled_extents;
 use meridian_gateway::publish::forwarded::{MAX_PENDING_FORWARDED_BATCHES, store_forwarded_batches};
 use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
 use meridian_reads::extents::extents_to_wire;
-use meridian_reads::generations::{check_call, has_whole_copy};
+use meridian_reads::generations::{check_call, split_by_whole_copy};
 use meridian_reads::lane_index::query_local_lane_index;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit, transaction_status_to_wire};
 use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEvents};
@@ -246,6 +247,15 @@ impl v1::read_service_server::ReadService for ReadServer {
         Ok(Response::new(ReceiverStream::new(response_rx)))
     }
 
+    async fn copy_stream(
+        &self,
+        request: Request<v1::CopyStreamRequest>,
+    ) -> Result<Response<v1::CopyResult>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        Ok(Response::new(handle_step(&admin, node, request.step.unwrap_or_default()).await))
+    }
+
     async fn read_fenced_ends(
         &self,
         request: Request<v1::ReadFencedEndsRequest>,
@@ -358,11 +368,8 @@ impl v1::read_service_server::ReadService for ReadServer {
                 not_here: request.shards,
             }));
         }
-        let (mut served_shards, mut not_here) =
-            split_served_and_unserved_shards(&admin, parse_shards(&request.shards)?);
-        let incomplete = served_shards
-            .extract_if(.., |shard| !has_whole_copy(&admin, StreamId(request.stream_id), *shard));
-        not_here.extend(incomplete.map(v1::ShardRef::from));
+        let (served_shards, not_here) =
+            split_by_whole_copy(admin.reads(), StreamId(request.stream_id), parse_shards(&request.shards)?);
         let seek_time = request.time_ms.map(Timestamp);
         let lookup = admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time);
         let extents = unless_loading(pin!(lookup)).await?;

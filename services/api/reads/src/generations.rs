@@ -12,6 +12,7 @@ use meridian_wire::{ApiError, Reason, v1};
 
 use crate::blocking::run_blocking;
 use crate::context::NodeContext;
+use crate::reads::ReadRouter;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,6 +40,25 @@ pub fn has_whole_copy(node: &NodeContext, stream: StreamId, shard: ShardId) -> b
             .shard_host()
             .get(shard)
             .is_some_and(|replica| replica.progress().applied_seq >= catalog.copy_end_seq(stream, shard))
+}
+
+/// Splits a peer's `shards` into those in which this node serves the stream, and the others. An empty list means all.
+pub fn split_by_whole_copy(
+    reads: &ReadRouter,
+    stream: StreamId,
+    mut shards: Vec<ShardId>,
+) -> (Vec<ShardId>, Vec<v1::ShardRef>) {
+    if shards.is_empty() {
+        shards.extend(
+            row_of(&reads.catalog().state(), stream)
+                .map(|row| reads.shards_of_stream(row))
+                .unwrap_or_default(),
+        );
+    }
+    let (served, others): (Vec<_>, Vec<_>) = shards
+        .into_iter()
+        .partition(|shard| reads.region().serves_reads(*shard) && has_whole_copy(reads, stream, *shard));
+    (served, others.into_iter().map(v1::ShardRef::from).collect())
 }
 
 /// The generation of a stream at the start of a read.

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::bucket::errors::is_tier_error;
 use crate::gap_search::{GapFallback, GapSearch, LocalGap, ReadMode, split_at_gap};
+use crate::generations::{ReadGeneration, moved_error};
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;
 use crate::read_source::ReadSource;
@@ -32,24 +33,28 @@ const REMOTE_RANGES_TTL: Duration = Duration::from_secs(5);
 
 /// Caches the offset ranges that other regions hold of each stream.
 #[derive(Default)]
-pub struct RemoteRangesCache(Mutex<HashMap<StreamId, (Instant, Arc<RemoteOffsetRanges>)>>);
+pub struct RemoteRangesCache(Mutex<HashMap<StreamId, (Instant, ReadGeneration, Arc<RemoteOffsetRanges>)>>);
 
 impl RemoteRangesCache {
     async fn get(&self, reads: &ReadRouter, stream: StreamId) -> Arc<RemoteOffsetRanges> {
-        if let Some(remote_ranges) = self.get_unexpired(stream) {
+        let generation = ReadGeneration::current(reads, stream);
+        if let Some(remote_ranges) = self.get_unexpired(stream, generation) {
             return remote_ranges;
         }
         let shards = reads.catalog().state().stream(stream).map(|row| reads.shards_of_stream(row));
         let remote_ranges =
             Arc::new(reads.remote_offset_ranges(stream, &shards.unwrap_or_default(), None).await);
-        self.0.lock().insert(stream, (Instant::now(), remote_ranges.clone()));
+        self.0.lock().insert(stream, (Instant::now(), generation, remote_ranges.clone()));
         remote_ranges
     }
 
-    fn get_unexpired(&self, stream: StreamId) -> Option<Arc<RemoteOffsetRanges>> {
+    fn get_unexpired(&self, stream: StreamId, generation: ReadGeneration) -> Option<Arc<RemoteOffsetRanges>> {
         let mut cache = self.0.lock();
-        cache.retain(|_, (queried_at, _)| queried_at.elapsed() < REMOTE_RANGES_TTL);
-        cache.get(&stream).map(|(_, remote_ranges)| remote_ranges.clone())
+        cache.retain(|_, (queried_at, ..)| queried_at.elapsed() < REMOTE_RANGES_TTL);
+        cache
+            .get(&stream)
+            .filter(|(_, cached, _)| *cached == generation)
+            .map(|(.., remote_ranges)| remote_ranges.clone())
     }
 }
 
@@ -168,6 +173,7 @@ impl LaneReader<'_> {
         known_gap: &mut Option<LocalGap>,
     ) -> Result<Option<LaneRead>, PeerError> {
         let Self { read_router, lane, start_offset, read_mode, .. } = *self;
+        let (cache, generation) = (remote_ranges, ReadGeneration::current(read_router, lane.stream));
         let remote_ranges = remote_ranges.get(read_router, lane.stream).await;
         let lane_ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
         let (mut search, first_untrimmed) =
@@ -200,6 +206,12 @@ impl LaneReader<'_> {
         }
         if let Some(error) = bucket_error {
             return Err(PeerError::Rejected(error));
+        }
+        let is_switching = read_router.catalog().state().moves().is_switching(lane.stream);
+        if is_switching || generation.check(read_router).is_err() {
+            // The events may have moved to other nodes, so their absence proves no gap.
+            cache.0.lock().remove(&lane.stream);
+            return Err(PeerError::Rejected(moved_error(lane.stream)));
         }
         match search.finish() {
             GapFallback::SkipTo(resume_offset) => {

@@ -339,7 +339,7 @@ impl PeerReadClient<'_> {
         self.await_unless_unreachable(node, response).await
     }
 
-    /// Returns the extents of a stream's lanes in `shards`.
+    /// Returns the extents of a stream's lanes in `shards`. Without shards, `node` chooses those of its own generation.
     pub async fn lane_extents(
         self,
         node: NodeId,
@@ -347,8 +347,9 @@ impl PeerReadClient<'_> {
         shards: &[ShardId],
         time_ms: Option<u64>,
     ) -> Result<v1::ReadExtentsResponse, PeerError> {
+        let placed_stream = (!shards.is_empty()).then_some(stream);
         let request = v1::ReadExtentsRequest {
-            call: call_header(self.0, node.0, &[stream]),
+            call: call_header(self.0, node.0, placed_stream.as_slice()),
             stream_id: stream.0,
             shards: shards.iter().map(|shard| (*shard).into()).collect(),
             time_ms,
@@ -419,6 +420,13 @@ impl PeerReadClient<'_> {
         };
         let mut client = self.client(node)?;
         Ok(with_timeout(client.read_fenced_ends(request)).await?.into_inner())
+    }
+
+    /// Runs one step of a stream's move on `node`.
+    pub async fn copy_stream(self, node: NodeId, step: v1::CopyStep) -> Result<v1::CopyResult, PeerError> {
+        let request = v1::CopyStreamRequest { call: self.call_header(node), step: Some(step) };
+        let mut client = self.client(node)?;
+        Ok(self.await_unless_unreachable(node, client.copy_stream(request)).await?.into_inner())
     }
 
     /// Returns a stream's extents in the shards that `node` leads, once it has applied this catalog revision.

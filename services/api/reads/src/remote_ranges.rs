@@ -88,7 +88,12 @@ impl ReadRouter {
         since: Option<Timestamp>,
     ) -> RemoteOffsetRanges {
         let (state, local_region) = (self.catalog().state(), self.shard_host().local_origin().region);
-        let shards: Vec<ShardId> = shards.iter().copied().collect();
+        if shards.is_empty() {
+            return RemoteOffsetRanges::new();
+        }
+        // Regions learn of a move at different times, so each node chooses the shards.
+        let may_have_moved = state.moves().get(stream).is_some() || state.moves().cleanup(stream).is_some();
+        let shards: Vec<ShardId> = if may_have_moved { Vec::new() } else { shards.iter().copied().collect() };
         let remote_nodes = state
             .nodes()
             .filter(|node| node.region != local_region && !self.unreachable_nodes().contains(node.id));

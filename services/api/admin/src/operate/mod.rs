@@ -34,7 +34,7 @@ pub mod set_erasure;
 mod shard_count;
 pub(crate) mod shards;
 pub mod stalled_transactions;
-mod tier_drain;
+pub(crate) mod tier_drain;
 pub(crate) mod topology_messages;
 pub mod topology_service;
 mod upgrade;

@@ -26,7 +26,7 @@ pub(super) async fn missing_order_prefixes(admin: &Admin) -> Result<Vec<v1::Regi
     }
     let (admin, reader) = (admin.clone(), admin.shard_host().reader());
     run_blocking(move || {
-        let expired = expired_prefixes(&reader, |lane| lane.partition == ORDER_PARTITION);
+        let expired = expired_prefixes(&reader, |lane| lane.partition.logical() == ORDER_PARTITION);
         let expired = BTreeMap::from_iter(expired.iter().map(|prefix| (prefix.lane, prefix.before_offset.0)));
         let mut gaps = Vec::new();
         for tier in catalog.homes().streams_with_cuts().flat_map(|stream| catalog.tiers().of_stream(stream)) {
@@ -34,7 +34,7 @@ pub(super) async fn missing_order_prefixes(admin: &Admin) -> Result<Vec<v1::Regi
                 if let Some(state) =
                     reader.lane_state(lane)?.filter(|state| !admin.is_placed_elsewhere(state.shard))
                 {
-                    let first = expired.get(&lane).copied().unwrap_or_default();
+                    let first = expired.get(&reader.stored_lane(lane)).copied().unwrap_or_default();
                     let next = reader.first_stored_offset(lane, &state)?.0;
                     gaps.push(v1::RegionGap { lane: Some(lane.into()), first, next, ..Default::default() });
                 }
@@ -123,6 +123,43 @@ impl TierGaps {
         }
         Ok(())
     }
+}
+
+/// Checks that a move loses no event of a lane when it erases the buckets of the regions that it excludes. `copied` has
+/// the offsets that the move has copied from disks.
+///
+/// # Errors
+/// Says what the move waits for.
+pub(crate) fn check_move_keeps_tiered_events(
+    catalog: &Catalog,
+    lane: Lane,
+    copied: &[Range<Offset>],
+) -> Result<(), String> {
+    let Some(target) = catalog.moves().get(lane.stream).map(|pending| pending.target_set()) else {
+        return Ok(());
+    };
+    let (staying, leaving): (Vec<_>, Vec<_>) =
+        catalog.event_storing_regions().partition(|row| catalog.may_store_shard(row.id, target));
+    for region in leaving {
+        let trimmed = Offset::ZERO..catalog.trimmed_before_offset(lane);
+        let mut sole =
+            subtract_ranges(subtract_ranges(tiered_ranges(catalog, lane, region.id), &[trimmed]), copied);
+        for other in &staying {
+            let covered = match retains_less_history(catalog, other.id, region.id, lane) {
+                true => tiered_ranges(catalog, lane, other.id),
+                false => tiered_or_expired_ranges(catalog, lane, other.id),
+            };
+            sole = subtract_ranges(sole, &covered);
+        }
+        if let Some(range) = sole.first() {
+            return Err(format!(
+                "only the bucket of region {} has offset {} of lane {lane}; keep that region until another region's \
+                 bucket has copied its events (see `meridian gap list`)",
+                region.name, range.start
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether region `other` is configured to keep less of the lane's history than `region`. If not, their start

@@ -106,7 +106,8 @@ impl ExplainedLosses {
             run_blocking(move || Ok(expired_prefixes(&reader, |lane| lane.stream == stream))).await?;
         let mut ranges: BTreeMap<Lane, Vec<Range<Offset>>> = BTreeMap::new();
         for prefix in expired {
-            ranges.entry(prefix.lane).or_default().push(Offset::ZERO..prefix.before_offset);
+            let Some(lane) = reads.shard_host().reader().logical_lane(prefix.lane) else { continue };
+            ranges.entry(lane).or_default().push(Offset::ZERO..prefix.before_offset);
         }
         for gap in reads.region().gaps().all_gaps().iter().filter(|gap| gap.lane.stream == stream) {
             ranges.entry(gap.lane).or_default().push(gap.offsets());

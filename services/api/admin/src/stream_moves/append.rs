@@ -17,6 +17,7 @@ use super::steps::{
     wait_until_applied,
 };
 use crate::admin::Admin;
+use crate::operate::tier_drain::check_move_keeps_tiered_events;
 
 /// Unless the result is partial, it has a seq for each of the work's shards that covers the copy.
 pub(super) async fn append(
@@ -145,6 +146,9 @@ impl LaneCopier<'_> {
             frames.retain(|frame| frame.header.previous_end().0 < deleted_end);
         }
         if from < offset {
+            // Every gap passes this check before it is written, so the other offsets count as copied.
+            let others = [Offset::ZERO..Offset(from), Offset(offset)..Offset(u64::MAX)];
+            check_move_keeps_tiered_events(&self.admin.catalog().state(), lane, &others).map_err(blocked)?;
             let hlc = frames.first().map_or(last_hlc, |next| next.header.event_hlc());
             frames.insert(0, gap_frame(self.layout.row.tenant, lane, Offset(from)..Offset(offset), hlc));
         }

@@ -388,8 +388,13 @@ impl ContentReader {
 /// Counts the rows of group state on this node's disk that have unencrypted content of a stream.
 pub async fn count_unencrypted_rows(manager: &GroupManager, stream: &StreamRow) -> Result<u64, ApiError> {
     let catalog = manager.catalog().state();
-    let shards: Vec<ShardId> =
-        catalog.regions().flat_map(|region| catalog.group_state_shards(region.id, stream.tenant)).collect();
+    // The default shards of an ended origin keep the rows from before a tenant move.
+    let origins = catalog.regions().flat_map(|region| region.origins());
+    let mut shards: Vec<ShardId> = origins
+        .flat_map(|origin| catalog.shards_of(origin).take_while(|shard| !shard.no.is_in_set()))
+        .collect();
+    let current = catalog.regions().flat_map(|region| catalog.group_state_shards(region.id, stream.tenant));
+    shards.extend(current.filter(|shard| shard.no.is_in_set()));
     let mut count = 0;
     for shard in shards {
         for key_prefix in content_row_prefixes(stream.tenant) {

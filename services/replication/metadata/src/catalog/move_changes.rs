@@ -228,7 +228,9 @@ fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, current: &Strea
     }
     sets.push(obsolete.first_shard().0.into());
     for region in catalog.event_storing_regions() {
-        if catalog.may_store_shard(region.id, current.first_shard()) {
+        // A draining region erases only the current set by itself.
+        if catalog.shard_set_membership(region.id, current.first_shard()) == Some(ShardSetMembership::Active)
+        {
             excluded_regions.retain(|id| *id != u32::from(region.id.0));
         } else if catalog.may_store_shard(region.id, obsolete.first_shard()) {
             excluded_regions.push(region.id.0.into());
@@ -247,6 +249,15 @@ fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, current: &Strea
         confirmed_nodes,
         kept_generations,
     });
+}
+
+/// Purges the earlier copies of a stream whose shard set `region` is erasing. Other shards' files may still have them.
+pub(super) fn purge_earlier_copies(catalog: &mut Catalog, stream: StreamId, region: RegionId) {
+    let mut cleanup = catalog.moves.cleanup(stream).cloned().unwrap_or_default();
+    (cleanup.stream_id, cleanup.revision) = (stream.0, catalog.revision + 1);
+    cleanup.confirmed_nodes.clear();
+    cleanup.excluded_regions.push(region.0.into());
+    catalog.moves.insert_cleanup(cleanup);
 }
 
 fn confirm_cleanups(catalog: &mut Catalog, confirmation: v1::CatalogConfirmCleanups) -> bool {

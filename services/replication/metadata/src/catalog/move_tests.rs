@@ -175,6 +175,23 @@ fn restricted_streams_share_a_pool_that_never_changes() {
 }
 
 #[test]
+fn region_that_drains_the_target_also_purges_the_old_copy() {
+    let mut catalog = three_regions();
+    restrict(&mut catalog, &["us", "eu"]).unwrap();
+    let set = create(&mut catalog, "orders", settings(1)).unwrap().first_shard();
+    move_to_pool(&mut catalog, 2);
+    switch(&mut catalog);
+    restrict(&mut catalog, &["eu"]).unwrap();
+    switch(&mut catalog);
+    assert_eq!(catalog.moves().cleanup(STREAM).unwrap().excluded_regions, [1]);
+    let expected_version = catalog.shard_set(set).unwrap().version;
+    let finish = ShardSetChange::FinishDraining { set, region: US.region, expected_version };
+    assert_eq!(change(&mut catalog, finish.clone()), Ok(false));
+    confirm(&mut catalog, &[1, 2, 3, 4].repeat(2));
+    assert_eq!(change(&mut catalog, finish), Ok(true));
+}
+
+#[test]
 fn stream_moves_to_the_shards_that_shard_grow_added() {
     let mut catalog = with_stream(settings(8));
     assert!(!move_to_pool(&mut catalog, 0));

@@ -12,6 +12,7 @@ use meridian_types::{
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::home_changes::check_regions_include_home;
+use super::move_changes::purge_earlier_copies;
 use super::move_plans::{
     can_change_in_place, configured_regions, find_or_create_pool, may_create_own_set, plan_required_move,
     update_by_moving,
@@ -507,6 +508,11 @@ pub(super) fn finish_shard_set_draining(
         return false;
     }
     row.regions.get_or_insert_default().insert(region, ShardSetMembership::Erasing);
+    for &stream in catalog.moves.last_generations.clone().keys() {
+        if catalog.stream(stream).is_some_and(|moved| moved.first_shard() == set) {
+            purge_earlier_copies(catalog, stream, region);
+        }
+    }
     store_shard_set(catalog, row);
     true
 }

@@ -23,9 +23,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const CHECKS_PER_PHASE: usize = 2;
 
 #[derive(Clone, Copy)]
-struct LaneBytes {
+struct LaneSample {
     written: u64,
     retained: u64,
+    has_transactions: bool,
 }
 
 /// Runs on every node, but only a region's busiest node acts. Never returns.
@@ -63,6 +64,8 @@ async fn relieve_busiest_shard(admin: &Admin) -> Result<(), ApiError> {
         let load = streams.entry(lane.stream).or_insert_with(|| describe_stream(&catalog, lane));
         load.rates.push((lane.partition, rate));
         load.retained_bytes += bytes.retained;
+        // Overlapping transactions could keep the move from ever switching.
+        load.is_movable &= !bytes.has_transactions;
     }
     if let Some((stream, shard_count)) = choose_move(&streams, room_for_copy(&admin.balance_status())) {
         let plan = v1::CatalogPlanMove { set: None, shard_count: shard_count.into() };
@@ -95,21 +98,22 @@ fn written_bytes_by_shard(admin: &Admin) -> BTreeMap<ShardId, u64> {
         .collect()
 }
 
-async fn measure_lanes(admin: &Admin, shard: ShardId) -> Result<BTreeMap<Lane, LaneBytes>, ApiError> {
+async fn measure_lanes(admin: &Admin, shard: ShardId) -> Result<BTreeMap<Lane, LaneSample>, ApiError> {
     let reader = admin.shard_host().reader();
     run_blocking(move || {
-        let lanes = reader.all_lanes()?.into_iter().filter(|(_, state)| state.shard == shard);
-        Ok(lanes
-            .map(|(lane, state)| {
-                (
-                    lane,
-                    LaneBytes {
-                        written: state.total_bytes,
-                        retained: state.total_bytes.saturating_sub(state.dropped_bytes),
-                    },
-                )
-            })
-            .collect())
+        let mut lanes = BTreeMap::new();
+        for (lane, state) in reader.all_lanes()?.into_iter().filter(|(_, state)| state.shard == shard) {
+            let (written, has_transactions) = (state.total_bytes, reader.lane_has_transactions(lane)?);
+            lanes.insert(
+                lane,
+                LaneSample {
+                    written,
+                    retained: written.saturating_sub(state.dropped_bytes),
+                    has_transactions,
+                },
+            );
+        }
+        Ok(lanes)
     })
     .await
 }

@@ -565,6 +565,7 @@ async fn first_restriction_of_a_tenant_moves_its_groups_queues_and_open_transact
         us.list_groups(None).await.is_err_and(|error| error.allowed_regions().is_some())
     })
     .await;
+    wait_until("us has erased the state", async || !is_on_disk(&nodes[0], "orders-note")).await;
 
     nodes[1].request_stop();
     nodes[1].wait_stopped().await;

@@ -10,7 +10,7 @@ use meridian_coordination::tenant_move::{TENANT_MOVE_FENCE_KEY, TenantMoveFence}
 use meridian_metadata::catalog::{CatalogChange, ShardSetChange, TenantMove, TenantMovePhase};
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_types::ShardId;
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 
 use self::shard_step::complete_step;
 use crate::domain::wait_for_catalog;
@@ -19,6 +19,8 @@ use crate::manager::GroupManager;
 /// Interval between attempts while the tenant's requests wait.
 const COPY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// It is long because each attempt reads the whole volume.
+const PURGE_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Time after which the first copy is abandoned, so that the tenant's groups continue. It doubles with each attempt.
 const FIRST_COPY_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_COPY_TIMEOUT_DOUBLINGS: u32 = 5;
@@ -49,9 +51,10 @@ async fn move_state(manager: &GroupManager) {
 /// Never returns, because this node may become a shard's leader at any time.
 async fn run_step(manager: &GroupManager, pending: &TenantMove) {
     let interval = if pending.phase == TenantMovePhase::Copying { COPY_POLL_INTERVAL } else { POLL_INTERVAL };
+    let mut must_purge_files = pending.phase == TenantMovePhase::Purging;
     loop {
         if manager.is_ready()
-            && let Err(error) = attempt_step(manager, pending).await
+            && let Err(error) = attempt_step(manager, pending, &mut must_purge_files).await
         {
             tracing::debug!(tenant = %pending.tenant, %error, "a step of a tenant move is incomplete; will retry");
         }
@@ -59,7 +62,11 @@ async fn run_step(manager: &GroupManager, pending: &TenantMove) {
     }
 }
 
-async fn attempt_step(manager: &GroupManager, pending: &TenantMove) -> Result<(), ApiError> {
+async fn attempt_step(
+    manager: &GroupManager,
+    pending: &TenantMove,
+    must_purge_files: &mut bool,
+) -> Result<(), ApiError> {
     let (catalog, host) = (manager.catalog().state(), manager.shard_host());
     let mut shards = pending.shards_of_step(&catalog);
     let mut parts = Vec::new();
@@ -79,11 +86,27 @@ async fn attempt_step(manager: &GroupManager, pending: &TenantMove) -> Result<()
     let node = manager.local_node().node;
     let is_confirmed =
         catalog.tenant_move(pending.tenant).is_none_or(|row| row.confirmed_nodes.contains(&node));
-    if !is_confirmed && has_completed(manager, shards, pending.step).await? {
+    if !is_confirmed && has_completed(manager, shards.clone(), pending.step).await? {
+        if *must_purge_files {
+            purge_files(manager, shards).await?;
+            *must_purge_files = false;
+        }
         propose(manager, v1::CatalogAdvanceTenantMove { confirming_node: Some(node.0), ..pending.command() })
             .await?;
     }
     Ok(())
+}
+
+/// Removes the purged rows from this node's disk.
+async fn purge_files(manager: &GroupManager, shards: Vec<ShardId>) -> Result<(), ApiError> {
+    let problem = match manager.shard_host().purge_dead_state_rows(shards.into_iter().collect()).await {
+        Ok(None) => return Ok(()),
+        Ok(Some(file)) => format!("volume file {file} is corrupt; wait for the scrub, or replace the node"),
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(problem, "cannot erase a restricted tenant's old group state");
+    tokio::time::sleep(PURGE_RETRY_DELAY).await;
+    Err(ApiError::new(Reason::Internal, problem))
 }
 
 /// Whether all `shards` show that they have completed `step`. Those that this node stores are read locally.

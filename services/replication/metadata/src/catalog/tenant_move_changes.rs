@@ -8,6 +8,7 @@ use meridian_types::{NodeId, Priority, RegionName, ShardRange, TenantId, Timesta
 use meridian_wire::v1;
 
 use super::error::CatalogError;
+use super::region_state::RegionState;
 use super::rows::TenantRow;
 use super::shard_set_changes::{SHARDS_PER_SET, create_shard_set, restrict_tenant, shard_set_error};
 use super::shard_set_rows::ShardSetOwner;
@@ -115,7 +116,11 @@ impl Catalog {
 }
 
 /// Stores `pending`, in its next phase if that is due.
-fn advance(catalog: &mut Catalog, pending: TenantMove, now: Timestamp) {
+fn advance(catalog: &mut Catalog, mut pending: TenantMove, now: Timestamp) {
+    let changing = catalog.event_storing_regions().find(|region| region.state != RegionState::Active);
+    pending.blocked_by = changing.map_or_else(String::new, |region| {
+        format!("region {} is joining or leaving the cluster; finish or cancel that", region.name)
+    });
     let tenant = pending.tenant;
     let is_confirmed = catalog.unconfirmed_nodes_of(&pending).is_empty();
     let have_logs_changed = pending.writers != writers(catalog)
@@ -123,7 +128,11 @@ fn advance(catalog: &mut Catalog, pending: TenantMove, now: Timestamp) {
     let next = match pending.phase {
         Phase::Queued if catalog.active_tenant_move().is_none() => Phase::Preparing,
         Phase::Preparing | Phase::Copying if have_logs_changed => Phase::Preparing,
-        Phase::Preparing if is_confirmed && !has_moving_home(catalog, tenant) => Phase::Copying,
+        Phase::Preparing
+            if is_confirmed && pending.blocked_by.is_empty() && !has_moving_home(catalog, tenant) =>
+        {
+            Phase::Copying
+        }
         Phase::Copying if has_moving_home(catalog, tenant) => Phase::Preparing,
         Phase::Copying if is_confirmed => {
             let origins = catalog.regions().flat_map(|region| region.origins()).map(v1::Origin::from);

@@ -6,7 +6,7 @@ use meridian_mirror::split_frames;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_shard::{ShardHandle, gap_frame};
 use meridian_storage::Frame;
-use meridian_types::{Hlc, NodeId, Offset};
+use meridian_types::{Hlc, Lane, NodeId, Offset};
 use meridian_wire::v1::copy_step::Action;
 use meridian_wire::{ApiError, v1};
 
@@ -55,6 +55,17 @@ pub(super) async fn append(
             .try_collect::<()>()
             .await?;
     }
+    if layout.switch_revision.is_some() {
+        // Pages from differently compacted replicas can have a transaction's batches without its marker.
+        let closed: Vec<LaneRoute> = copiers
+            .iter()
+            .filter(|copier| !copier.range.has_open_transaction)
+            .map(|copier| copier.route)
+            .collect();
+        if let Some(lane) = find_open_transaction(admin, closed).await? {
+            result.mismatch = format!("the copy of lane {lane} lacks the outcome of a transaction");
+        }
+    }
     for shard in &work.shards {
         let leader = local_leader(admin, parse_shard(shard)?)?;
         store_rows(&leader, layout.row.tenant, &rows_from_wire(&shard.rows)).await?;
@@ -64,6 +75,21 @@ pub(super) async fn append(
         result.shards.push(v1::CopyShard { shard: shard.shard, seq: seq.0, rows: Vec::new() });
     }
     Ok(result)
+}
+
+async fn find_open_transaction(admin: &Admin, routes: Vec<LaneRoute>) -> Result<Option<Lane>, ApiError> {
+    let reader = admin.shard_host().reader().stored();
+    run_blocking(move || {
+        for LaneRoute { lane, target, .. } in routes {
+            if let Some(state) = reader.lane_state(target)?
+                && reader.last_stable_offset(target, &state)? < state.end_offset
+            {
+                return Ok(Some(lane));
+            }
+        }
+        Ok(None)
+    })
+    .await
 }
 
 struct LaneCopier<'a> {

@@ -108,7 +108,12 @@ async fn report_progress(admin: &Admin, stream: StreamId, generation: u32) {
         let ((copied_bytes, total_bytes), recorded) =
             (survey.copied_and_total_bytes(&layout), recorded_progress(admin, stream, generation));
         let progress = v1::CatalogMoveProgress { copied_bytes, total_bytes, ..recorded.clone() };
-        if progress != recorded && survey.check_complete(&layout).is_ok() {
+        if survey.check_complete(&layout).is_err() {
+            continue;
+        }
+        if survey.has_outgrown_source(&layout) {
+            let _ = propose(admin, stream, MoveChange::Restart(progress)).await;
+        } else if progress != recorded {
             let _ = propose(admin, stream, MoveChange::RecordProgress(progress)).await;
         }
     }

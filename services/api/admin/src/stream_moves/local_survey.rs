@@ -55,6 +55,7 @@ pub(super) async fn survey_led_shards(
                         end,
                         published_bytes,
                         retained_bytes: state.total_bytes.saturating_sub(state.dropped_bytes),
+                        has_open_transaction: reader.last_stable_offset(stored, &state)? < state.end_offset,
                         ..Default::default()
                     });
                 }

@@ -86,6 +86,9 @@ impl Round<'_> {
             calls.push(call(self.admin, node, step));
         }
         let results = try_join_all(calls).await?;
+        if let Some(result) = results.iter().find(|result| !result.mismatch.is_empty()) {
+            return Err(ApiError::new(Reason::Damaged, result.mismatch.clone()));
+        }
         if !is_switching && results.iter().any(|result| result.is_partial) {
             sleep_until(next_step_at).await;
         }
@@ -142,9 +145,6 @@ impl Round<'_> {
             let work = self.verification_work(goals, log_ends)?;
             let results = self.send(&work, Action::Verify).await?;
             for (&(region, _), result) in work.keys().zip(&results) {
-                if !result.mismatch.is_empty() {
-                    return Err(ApiError::new(Reason::Damaged, result.mismatch.clone()));
-                }
                 for range in &result.lanes {
                     self.state.verified_ends.insert((region, self.layout.route(range)?.lane), range.from);
                 }
@@ -166,11 +166,14 @@ impl Round<'_> {
     ) -> Result<WorkByNode, ApiError> {
         let mut work = WorkByNode::new();
         for (route, goal) in goals {
-            let copier =
-                self.survey.leader(self.layout, route.target_shard.origin.region, route.target_shard)?;
             for &region in &self.layout.source_regions {
                 let from = self.state.verified_ends.get(&(region, route.lane)).copied().unwrap_or(0);
-                let range = v1::CopyLane { from, nodes: vec![copier.0], ..goal.clone() };
+                // A region checks its own copy, because a mirror can reach a seq by skipping frames.
+                let has_whole_copy = self.layout.target_regions.contains(&region)
+                    && self.layout.catalog.region(region).is_some_and(|row| row.history_start().is_none());
+                let copy_region = if has_whole_copy { region } else { route.target_shard.origin.region };
+                let holder = self.survey.leader(self.layout, copy_region, route.target_shard)?;
+                let range = v1::CopyLane { from, nodes: vec![holder.0], ..goal.clone() };
                 self.work_of(&mut work, region, route.source_shard)?.lanes.push(range);
             }
         }

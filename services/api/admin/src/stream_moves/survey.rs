@@ -19,6 +19,7 @@ use super::steps::{call, row_to_wire, rows_from_wire};
 use crate::admin::Admin;
 use crate::stream_message::region_name;
 
+const MAX_EXCESS_BYTES: u64 = 1 << 30;
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
@@ -135,6 +136,15 @@ impl Survey {
     /// Returns where a lane's copy ends in a region.
     pub fn copy_end(&self, region: RegionId, lane: Lane) -> u64 {
         self.copies.get(&(region, lane)).map_or(0, |copy| copy.end)
+    }
+
+    /// Whether a region's copy is far larger than the source. Retention does not apply to it while the switch waits.
+    pub fn has_outgrown_source(&self, layout: &MoveLayout) -> bool {
+        let limit = 2 * self.copied_and_total_bytes(layout).1 + MAX_EXCESS_BYTES;
+        layout.target_regions.iter().any(|region| {
+            let copies = self.copies.iter().filter(|((other, _), _)| other == region);
+            copies.map(|(_, copy)| copy.retained_bytes).sum::<u64>() > limit
+        })
     }
 
     /// Estimates the bytes that all of the target's regions have, and the bytes of the source.

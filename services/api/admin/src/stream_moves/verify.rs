@@ -1,17 +1,21 @@
 //! Checks that the copy has every batch that this node has of the source, and that this region has mirrored the copy.
 
+use std::time::Duration;
+
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{NodeId, Seq};
 use meridian_wire::v1::copy_step::Action;
 use meridian_wire::{ApiError, v1};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::layout::{MoveLayout, blocked, parse_shard};
 use super::local_reads::{PAGE_BYTES, read_checksums};
 use super::rules::compare;
 use super::steps::{MAX_CONCURRENT_LANES, STEP_DURATION, StepBudget, call, local_leader, wait_until_applied};
 use crate::admin::Admin;
+
+const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 enum Verdict {
     /// The batches before this offset match, and this replica has no others in the range.
@@ -84,7 +88,8 @@ async fn verify_lane(
         let wanted = v1::CopyLane { lane: range.lane, from: first.offset, ..Default::default() };
         let copy = call(admin, node, layout.step(Action::ReadChecksums(wanted), false)).await?;
         if copy.lane_end < range.end {
-            return Err(blocked(format!("node {node} no longer has the copy of lane {}", route.lane)));
+            sleep(MIRROR_POLL_INTERVAL).await;
+            continue;
         }
         match compare(&source, &copy.checksums, compacted_before) {
             Ok(end) => from = end,

@@ -302,18 +302,35 @@ fn finish_cleanup_if_done(catalog: &mut Catalog, cleanup: &v1::CatalogMoveCleanu
     }
 }
 
-/// Returns the placement of a stream's next copy, or `None` if it cannot be copied now.
-fn choose_placement(catalog: &Catalog, pending: &StreamMove) -> Option<StreamPlacement> {
-    let row = catalog.stream(pending.stream).filter(|row| !catalog.is_restoring(row.id))?;
+/// Returns the placement of a stream's next copy, or the reason why it cannot be copied now.
+fn choose_placement(catalog: &Catalog, pending: &StreamMove) -> Result<StreamPlacement, &'static str> {
+    let row = catalog
+        .stream(pending.stream)
+        .filter(|row| !catalog.is_restoring(row.id))
+        .ok_or("the stream is being restored")?;
+    let has_source_region = |state| {
+        catalog
+            .regions()
+            .any(|region| catalog.shard_set_membership(region.id, row.first_shard()) == Some(state))
+    };
+    // The drain may wait for another move, so this one must not take its place among the running ones.
+    if has_source_region(ShardSetMembership::Draining) {
+        return Err("a region is leaving the stream's shards");
+    }
+    if !has_source_region(ShardSetMembership::Active) {
+        return Err("the stream's regions were removed from the cluster; delete the stream");
+    }
     let generation = catalog.moves.last_generations.get(&row.id).map_or(1, |last| last + 1);
     let mut placement = StreamPlacement { generation, ..StreamPlacement::default() };
     let sources: Vec<Origin> = catalog.origins_of(row).collect();
     for &origin in &sources {
         let membership = catalog.shard_set_membership(origin.region, pending.target_set());
         if catalog.origin_has_ended(origin) || membership != Some(ShardSetMembership::Active) {
-            let custodian = regions_of_shard(catalog, pending.target_set()).min_by_key(|region| {
-                (region.id != origin.region, !catalog.may_store_shard(region.id, row.first_shard()))
-            })?;
+            let custodian = regions_of_shard(catalog, pending.target_set())
+                .min_by_key(|region| {
+                    (region.id != origin.region, !catalog.may_store_shard(region.id, row.first_shard()))
+                })
+                .ok_or("the target has no active region; change the stream's regions")?;
             placement.custodians.insert(origin, custodian.origin());
         }
     }
@@ -333,7 +350,9 @@ fn choose_placement(catalog: &Catalog, pending: &StreamMove) -> Option<StreamPla
             placement.earlier_shard_eras.extend(eras.filter(|(_, eras)| *eras > 0));
         }
     }
-    (generation <= MAX_GENERATION && placement.custodians.len() <= MAX_ADOPTED_ORIGINS).then_some(placement)
+    (generation <= MAX_GENERATION && placement.custodians.len() <= MAX_ADOPTED_ORIGINS)
+        .then_some(placement)
+        .ok_or("the stream has been moved too often; cancel the move")
 }
 
 /// Everything on which a copy's lanes, events and custodians depend.
@@ -420,10 +439,16 @@ impl MoveSnapshot {
             if catalog.moves.running().count() >= MAX_RUNNING_MOVES {
                 break;
             }
-            if let Some(target) = choose_placement(catalog, pending).map(Arc::new) {
-                catalog.moves.last_generations.insert_mut(pending.stream, target.generation);
-                catalog.moves.insert(StreamMove { target, phase: MovePhase::Copying, ..pending.clone() });
+            let mut next = pending.clone();
+            match choose_placement(catalog, pending) {
+                Ok(target) => {
+                    catalog.moves.last_generations.insert_mut(pending.stream, target.generation);
+                    (next.target, next.phase) = (Arc::new(target), MovePhase::Copying);
+                }
+                Err(reason) if pending.progress.waiting_for == reason => continue,
+                Err(reason) => reason.clone_into(&mut next.progress.waiting_for),
             }
+            catalog.moves.insert(next);
         }
     }
 }

@@ -446,6 +446,13 @@ pub(super) fn restrict_tenant(
         let mut requested = requested.and_then(|own_set| active_regions_of_shard_set(catalog, own_set));
         if catalog.moves.get(stream.id).is_some() && !stream.settings.regions.is_empty() {
             requested = configured_regions(catalog, stream);
+            let is_added = |id: RegionId| set.membership(id).is_none() && sets[0].membership(id).is_some();
+            if own_set.is_none() && catalog.regions().any(|region| is_added(region.id)) {
+                return Err(shard_set_error(format!(
+                    "cannot add a region to tenant {}: stream {name} is still moving to regions of its own; wait for that move",
+                    row.name
+                )));
+            }
         }
         if requested.as_ref().is_some_and(BTreeSet::is_empty) {
             // The stream's own regions were removed from the cluster.

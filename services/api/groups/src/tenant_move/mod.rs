@@ -142,7 +142,12 @@ async fn advance_waiting_moves(manager: &GroupManager) {
         if manager.region().placement_group_status().1 != Some(manager.local_node().node) {
             continue;
         }
-        let commands = manager.catalog().state().due_tenant_move_commands(manager.clock().now());
+        let (catalog, now) = (manager.catalog().state(), manager.clock().now());
+        let commands: Vec<_> = catalog
+            .tenant_moves()
+            .filter(|row| row.can_advance(&catalog, now))
+            .map(TenantMove::command)
+            .collect();
         for command in commands {
             if let Err(error) = propose(manager, command).await {
                 tracing::debug!(%error, "cannot continue a tenant move; will retry");

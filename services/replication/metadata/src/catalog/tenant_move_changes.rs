@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::{NodeId, Priority, RegionName, ShardRange, TenantId, Timestamp};
+use meridian_types::{NodeId, Priority, RegionName, ShardId, ShardRange, TenantId, Timestamp};
 use meridian_wire::v1;
 
 use super::error::CatalogError;
@@ -100,18 +100,26 @@ pub(super) fn advance_tenant_move(
     catalog.tenant_move(tenant) != Some(&before)
 }
 
-impl Catalog {
-    /// Returns a command for each tenant move that can continue without another confirmation.
-    pub fn due_tenant_move_commands(&self, now: Timestamp) -> Vec<v1::CatalogAdvanceTenantMove> {
-        let commands = self.tenant_moves().map(TenantMove::command);
-        commands.filter(|command| advance_tenant_move(&mut self.clone(), *command, now)).collect()
+impl TenantMove {
+    /// Returns the shards, of all regions, whose leaders have a part in the current step.
+    pub fn shards_of_step(&self, catalog: &Catalog) -> Vec<ShardId> {
+        let sets = match self.phase {
+            Phase::Preparing => vec![Some(self.target)],
+            Phase::Copying => vec![None, Some(self.target)],
+            Phase::Purging => vec![None],
+            _ => Vec::new(),
+        };
+        let mut shards = Vec::new();
+        for origin in catalog.event_storing_regions().map(|region| region.origin()) {
+            let ranges = sets.iter().filter_map(|set| catalog.shard_range(origin, *set));
+            shards.extend(ranges.flat_map(ShardRange::iter).map(|no| ShardId { origin, no }));
+        }
+        shards
     }
 
-    /// Returns the nodes that have not confirmed the move's current step.
-    pub fn unconfirmed_nodes_of(&self, pending: &TenantMove) -> Vec<NodeId> {
-        let nodes =
-            self.nodes().filter(|node| self.event_storing_regions().any(|region| region.id == node.region));
-        nodes.map(|node| node.id).filter(|node| !pending.confirmed_nodes.contains(node)).collect()
+    /// Whether the move can continue without another confirmation.
+    pub fn can_advance(&self, catalog: &Catalog, now: Timestamp) -> bool {
+        advance_tenant_move(&mut catalog.clone(), self.command(), now)
     }
 }
 

@@ -76,7 +76,7 @@ fn a_stream_outside_the_regions_blocks_the_restriction_until_they_are_corrected(
         confirm(&mut catalog, &ALL_NODES);
     }
     assert!(catalog.tenant_move(TENANT).unwrap().blocked_by.contains("stream local"));
-    assert!(catalog.due_tenant_move_commands(Timestamp(5)).is_empty());
+    assert!(!catalog.tenant_move(TENANT).unwrap().can_advance(&catalog, Timestamp(5)));
     assert_eq!(restrict(&mut catalog, &["eu", "uk"]), Ok(true));
     assert_eq!(catalog.tenant_move(TENANT), None);
 }

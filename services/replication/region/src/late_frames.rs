@@ -74,23 +74,19 @@ pub async fn run_late_frame_recovery(region: Region, find_tiered_hlc: TieredHlcL
     }
 }
 
-impl Region {
-    /// Whether this node leads a past incarnation's shard, and no node or bucket can extend its log any more. Until
-    /// then, a move of the shard's streams would leave acknowledged events behind. Asks every node.
-    pub async fn is_past_shard_complete(&self, shard: ShardId) -> bool {
-        let replica = led_past_shards(self).into_iter().find(|(replica, _)| replica.id == shard);
-        let Some(((replica, _), cluster)) = replica.zip(self.0.cluster.get()) else { return false };
-        let (tails, survey) = Box::pin(survey_cluster(self, cluster, &[(shard, LeaderEpoch(0))])).await;
-        let (catalog, progress) = (cluster.catalog.state(), replica.progress());
-        let may_store =
-            |node: NodeId| catalog.node(node).is_none_or(|row| catalog.may_store_shard(row.region, shard.no));
-        let last_seq =
-            survey.copies.get(&shard).into_iter().flatten().map(|(_, copy)| copy.committed_seq).max();
-        order_tails(shard, self.0.identity.node, &tails, &survey, may_store)
-            .is_ok_and(|tails| tails.is_empty())
-            && progress.majority_durable_seq >= last_seq.unwrap_or_default().max(progress.appended_seq)
-            && lanes_behind_buckets(self, &catalog, shard).await.is_ok_and(|lanes| lanes.is_empty())
-    }
+/// Whether this node leads a past incarnation's shard, and no node or bucket can extend its log any more. Until
+/// then, a move of the shard's streams would leave acknowledged events behind. Asks every node.
+pub async fn is_past_shard_complete(region: &Region, shard: ShardId) -> bool {
+    let replica = led_past_shards(region).into_iter().find(|(replica, _)| replica.id == shard);
+    let Some(((replica, _), cluster)) = replica.zip(region.0.cluster.get()) else { return false };
+    let (tails, survey) = Box::pin(survey_cluster(region, cluster, &[(shard, LeaderEpoch(0))])).await;
+    let (catalog, progress) = (cluster.catalog.state(), replica.progress());
+    let may_store =
+        |node: NodeId| catalog.node(node).is_none_or(|row| catalog.may_store_shard(row.region, shard.no));
+    let last_seq = survey.copies.get(&shard).into_iter().flatten().map(|(_, copy)| copy.committed_seq).max();
+    order_tails(shard, region.0.identity.node, &tails, &survey, may_store).is_ok_and(|tails| tails.is_empty())
+        && progress.majority_durable_seq >= last_seq.unwrap_or_default().max(progress.appended_seq)
+        && lanes_behind_buckets(region, &catalog, shard).await.is_ok_and(|lanes| lanes.is_empty())
 }
 
 /// Leaves out the shards for which links are still fetching the frames that the restore entry lists.

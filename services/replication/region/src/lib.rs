@@ -87,7 +87,7 @@ pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_region_restored;
 pub use inputs::{ClusterAccess, RewindRequest, ShardCatalog};
-pub use late_frames::run_late_frame_recovery;
+pub use late_frames::{is_past_shard_complete, run_late_frame_recovery};
 pub use link_policy::CatalogLinkPolicy;
 pub use majority_starts::adopt_majority_starts;
 pub use membership::reconcile_nodes;
@@ -98,6 +98,7 @@ pub use operator_changes::PlacementChangeError;
 pub use presence::NodeLiveness;
 pub use region::{LeaderLocation, Region};
 pub use region_restore::{RegionRestoreError, run_region_restores, seal_region};
+pub use replica_barrier::wait_for_committed_frames;
 pub use schemas::MirroredSchemas;
 pub use server::RegionServer;
 pub use shard_restore::{

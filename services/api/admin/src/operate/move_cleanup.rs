@@ -49,7 +49,7 @@ async fn confirm_due_cleanups(admin: &Admin, purges: bool) -> Result<(), Box<dyn
     }
     if purges {
         let shards = shards_with_copies(&catalog, admin.shard_host().local_origin().region, &due);
-        admin.region().wait_for_committed_frames(&shards).await?;
+        meridian_region::wait_for_committed_frames(admin.region(), &shards).await?;
         let tails = admin.region().prune_saved_tails(Vec::new()).await?;
         if let Some(tail) = tails.iter().find(|tail| shards.contains(&tail.shard)) {
             return Err(format!("the file volume/{} has not been recovered yet", tail.file_name()).into());

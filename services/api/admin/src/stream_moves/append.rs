@@ -11,9 +11,10 @@ use meridian_wire::v1::copy_step::Action;
 use meridian_wire::{ApiError, v1};
 
 use super::layout::{LaneRoute, MoveLayout, blocked, parse_shard};
+use super::local_reads::read_from;
 use super::rules::{Availability, next_available};
-use super::steps::{
-    MAX_CONCURRENT_LANES, StepBudget, call, check_switch, local_leader, rows_from_wire, store_rows,
+use super::step_io::{
+    MAX_CONCURRENT_LANES, StepBudget, check_switch, local_leader, rows_from_wire, store_rows,
     wait_until_applied,
 };
 use crate::admin::Admin;
@@ -141,7 +142,9 @@ impl LaneCopier<'_> {
 
     async fn read_page(&self, node: NodeId, from: u64) -> Result<SourcePage, ApiError> {
         let range = v1::CopyLane { lane: self.range.lane, from, ..Default::default() };
-        let result = call(self.admin, node, self.layout.step(Action::ReadFrames(range), false)).await?;
+        let result =
+            read_from(self.admin, self.layout, node, self.layout.step(Action::ReadFrames(range), false))
+                .await?;
         let frames = match result.frame_count {
             0 => Vec::new(),
             count => split_frames(result.frames, count)
@@ -193,7 +196,7 @@ impl LaneCopier<'_> {
         for action in actions {
             let mut step = self.layout.step(action, true);
             loop {
-                let result = call(self.admin, self.first_source()?, step.clone()).await?;
+                let result = read_from(self.admin, self.layout, self.first_source()?, step.clone()).await?;
                 store_rows(&self.leader, tenant, &rows_from_wire(&result.rows)).await?;
                 step.page = result.next_page;
                 if step.page.is_empty() {

@@ -6,15 +6,47 @@ use meridian_reads::stale_values::is_lane_stale;
 use meridian_storage::Frame;
 use meridian_storage::partition_barrier::BarrierRowKind;
 use meridian_types::checksum::crc32c;
-use meridian_types::{Lane, Offset, ProducerId};
+use meridian_types::{Lane, NodeId, Offset, ProducerId};
+use meridian_wire::v1::copy_step::Action;
 use meridian_wire::{ApiError, v1};
 
-use super::layout::{LaneRoute, blocked};
-use super::steps::{local_leader, row_to_wire};
+use super::layout::{LaneRoute, MoveLayout, blocked};
+use super::step_io::{local_leader, row_to_wire, step_result};
 use crate::admin::Admin;
 
 pub(super) const PAGE_BYTES: usize = 512 * 1024;
 const ROWS_PER_PAGE: usize = 4096;
+
+/// Runs a step that only reads, on this node or another.
+pub(super) async fn read_from(
+    admin: &Admin,
+    layout: &MoveLayout,
+    node: NodeId,
+    step: v1::CopyStep,
+) -> Result<v1::CopyResult, ApiError> {
+    match node == admin.local_node().node {
+        true => Box::pin(read_locally(admin, layout, &step)).await,
+        false => step_result(node, Box::pin(admin.reads().peers().copy_stream(node, step)).await),
+    }
+}
+
+pub(super) async fn read_locally(
+    admin: &Admin,
+    layout: &MoveLayout,
+    step: &v1::CopyStep,
+) -> Result<v1::CopyResult, ApiError> {
+    match &step.action {
+        Some(Action::ReadFrames(range)) => read_frames(admin, layout.route(range)?, range.from).await,
+        Some(Action::ReadChecksums(range)) => {
+            read_checksums(admin, layout.route(range)?.target, range.from).await
+        }
+        Some(Action::ReadProducers(range)) => {
+            read_producers(admin, layout.route(range)?, range.from, &step.page).await
+        }
+        Some(Action::ReadRetryRows(range)) => read_retry_rows(admin, layout.route(range)?, &step.page).await,
+        _ => Err(blocked("the step has an unknown action")),
+    }
+}
 
 /// Returns a page of a stored lane, and a result with the lane's end.
 async fn read_page(admin: &Admin, stored: Lane, from: u64) -> Result<(Vec<Frame>, v1::CopyResult), ApiError> {
@@ -31,11 +63,7 @@ async fn read_page(admin: &Admin, stored: Lane, from: u64) -> Result<(Vec<Frame>
     .await
 }
 
-pub(super) async fn read_frames(
-    admin: &Admin,
-    route: LaneRoute,
-    from: u64,
-) -> Result<v1::CopyResult, ApiError> {
+async fn read_frames(admin: &Admin, route: LaneRoute, from: u64) -> Result<v1::CopyResult, ApiError> {
     if is_lane_stale(admin.reads(), route.lane).await? {
         return Err(blocked(format!(
             "log compaction has not removed the deleted keys of lane {} yet",
@@ -64,7 +92,7 @@ pub(super) async fn read_checksums(
     Ok(v1::CopyResult { checksums: checksums.collect(), ..result })
 }
 
-pub(super) async fn read_producers(
+async fn read_producers(
     admin: &Admin,
     route: LaneRoute,
     from: u64,
@@ -83,11 +111,7 @@ pub(super) async fn read_producers(
     Ok(v1::CopyResult { rows: rows.collect(), next_page: next_page.into(), ..Default::default() })
 }
 
-pub(super) async fn read_retry_rows(
-    admin: &Admin,
-    route: LaneRoute,
-    page: &[u8],
-) -> Result<v1::CopyResult, ApiError> {
+async fn read_retry_rows(admin: &Admin, route: LaneRoute, page: &[u8]) -> Result<v1::CopyResult, ApiError> {
     let (reader, after) = (admin.shard_host().reader(), (!page.is_empty()).then(|| page.to_vec()));
     let prefix = BarrierRowKind::Retry.key(route.lane.stream, route.lane.partition.0);
     let rows =

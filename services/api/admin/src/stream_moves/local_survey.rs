@@ -8,7 +8,7 @@ use meridian_types::{ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, v1};
 
 use super::layout::{LaneRoute, MoveLayout};
-use super::steps::{local_leader, row_to_wire, store_rows};
+use super::step_io::{local_leader, row_to_wire, store_rows};
 use crate::admin::Admin;
 
 pub(super) async fn survey_led_shards(

@@ -9,6 +9,7 @@ mod local_reads;
 mod local_survey;
 mod round;
 mod rules;
+mod step_io;
 pub(crate) mod steps;
 mod survey;
 mod verify;

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::layout::{LaneRoute, MoveLayout, blocked, parse_shard};
 use super::rules::Pace;
-use super::steps::{STEP_DURATION, call};
+use super::step_io::STEP_DURATION;
+use super::steps::call;
 use super::survey::Survey;
 use crate::admin::Admin;
 

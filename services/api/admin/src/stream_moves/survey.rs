@@ -15,7 +15,8 @@ use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, timeout_at};
 
 use super::layout::{LaneRoute, MoveLayout, blocked, parse_shard};
-use super::steps::{call, row_to_wire, rows_from_wire};
+use super::step_io::{row_to_wire, rows_from_wire};
+use super::steps::call;
 use crate::admin::Admin;
 use crate::stream_message::region_name;
 

@@ -10,9 +10,9 @@ use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::layout::{MoveLayout, blocked, parse_shard};
-use super::local_reads::{PAGE_BYTES, read_checksums};
+use super::local_reads::{PAGE_BYTES, read_checksums, read_from};
 use super::rules::compare;
-use super::steps::{MAX_CONCURRENT_LANES, STEP_DURATION, StepBudget, call, local_leader, wait_until_applied};
+use super::step_io::{MAX_CONCURRENT_LANES, STEP_DURATION, StepBudget, local_leader, wait_until_applied};
 use crate::admin::Admin;
 
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -86,7 +86,7 @@ async fn verify_lane(
         source.retain(|batch| batch.offset < range.end);
         let Some(first) = source.first() else { break };
         let wanted = v1::CopyLane { lane: range.lane, from: first.offset, ..Default::default() };
-        let copy = call(admin, node, layout.step(Action::ReadChecksums(wanted), false)).await?;
+        let copy = read_from(admin, layout, node, layout.step(Action::ReadChecksums(wanted), false)).await?;
         if copy.lane_end < range.end {
             sleep(MIRROR_POLL_INTERVAL).await;
             continue;

@@ -21,10 +21,10 @@ use super::home_changes::{
     begin_domain_move, check_automatic_failover, end_home_move, regions_of_domain, start_journalled_term,
     store_domain, stream_home_error,
 };
-use super::move_plans::is_placed_as_configured;
 use super::order_resets::{add_hole_after_conversion, record_lost_voters};
 use super::reply::{CommandOutcome, Reply};
 use super::rows::{StreamRow, StreamSettings};
+use super::shard_set_rules::is_placed_as_configured;
 use super::state::Catalog;
 
 const MAX_STREAMS_IN_MESSAGE: usize = 50;

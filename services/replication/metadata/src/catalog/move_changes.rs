@@ -11,20 +11,19 @@ use super::domains::log_ends_from_wire;
 use super::error::{CatalogError, malformed_error};
 use super::home_changes::regions_of_shard;
 use super::metering::record_stream_move;
-use super::move_plans::{adopt_dead_letter_stream, cancel_move, configured_regions, plan_requested_move};
+use super::move_cleanups::{
+    confirm_cleanups, discard_move, finish_cleanup_if_done, is_tier_erasing, lift_fence, schedule_cleanup,
+};
+use super::move_plans::{adopt_dead_letter_stream, cancel_move, move_error, plan_requested_move};
 use super::move_rows::{MovePhase, StreamMove, StreamPlacement};
 use super::region_state::RegionState;
 use super::rows::StreamRow;
-use super::shard_set_changes::{check_stream_keeps_home_and_history, shard_set_error};
 use super::shard_set_rows::ShardSetMembership;
+use super::shard_set_rules::{check_stream_keeps_home_and_history, configured_regions};
 use super::state::Catalog;
 
 /// Limits the disk space that second copies take.
 const MAX_RUNNING_MOVES: usize = 8;
-
-pub(super) fn move_error(row: &StreamRow, problem: &str) -> CatalogError {
-    shard_set_error(format!("cannot move stream {}: {problem}", row.name))
-}
 
 /// Returns whether the command had an effect.
 pub(super) fn change_move(
@@ -130,36 +129,10 @@ pub fn check_may_switch(catalog: &Catalog, row: &StreamRow, now: Timestamp) -> R
     Err(move_error(row, problem))
 }
 
-fn is_tier_erasing(catalog: &Catalog, stream: StreamId, region: RegionId) -> bool {
-    catalog
-        .tiers
-        .regions
-        .get(&region)
-        .and_then(|tiers| tiers.streams.get(&stream))
-        .is_some_and(|tier| tier.is_erasing)
-}
-
-/// Ends the pause of a move's writes, unless a change of the home has already raised the revision.
-fn lift_fence(catalog: &mut Catalog, pending: &StreamMove) {
-    if pending.phase == (MovePhase::Switching { revision: catalog.homes.write_revision(pending.stream) }) {
-        catalog.homes.raise_write_revision(pending.stream);
-    }
-}
-
 fn resume_copying(catalog: &mut Catalog, mut pending: StreamMove, reason: String) {
     lift_fence(catalog, &pending);
     (pending.phase, pending.progress.waiting_for) = (MovePhase::Copying, reason);
     catalog.moves.insert(pending);
-}
-
-/// Removes a stream's move, and schedules the deletion of its copy.
-pub(super) fn discard_move(catalog: &mut Catalog, row: &StreamRow) -> Option<StreamMove> {
-    if let Some(target) = catalog.target_row(row.id) {
-        schedule_cleanup(catalog, &target, row);
-    }
-    let pending = catalog.moves.remove(row.id)?;
-    lift_fence(catalog, &pending);
-    Some(pending)
 }
 
 fn restart(catalog: &mut Catalog, row: &StreamRow, waiting_for: String) {
@@ -217,89 +190,6 @@ fn switch(
     record_stream_move(catalog, old, &new, now);
     catalog.streams.insert_mut(old.id, Arc::new(new));
     Ok(())
-}
-
-/// Adds a copy to the stream's cleanup, which all nodes must then confirm again.
-fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, current: &StreamRow) {
-    let v1::CatalogMoveCleanup { mut sets, mut excluded_regions, mut kept_generations, .. } =
-        catalog.moves.cleanup(current.id).cloned().unwrap_or_default();
-    if obsolete.generation() < current.generation() {
-        kept_generations.push(obsolete.generation());
-    }
-    sets.push(obsolete.first_shard().0.into());
-    for region in catalog.event_storing_regions() {
-        // A draining region erases only the current set by itself.
-        if catalog.shard_set_membership(region.id, current.first_shard()) == Some(ShardSetMembership::Active)
-        {
-            excluded_regions.retain(|id| *id != u32::from(region.id.0));
-        } else if catalog.may_store_shard(region.id, obsolete.first_shard()) {
-            excluded_regions.push(region.id.0.into());
-        }
-    }
-    for list in [&mut sets, &mut excluded_regions] {
-        list.sort_unstable();
-        list.dedup();
-    }
-    let (stream_id, revision, confirmed_nodes) = (current.id.0, catalog.revision + 1, Vec::new());
-    catalog.moves.insert_cleanup(v1::CatalogMoveCleanup {
-        stream_id,
-        revision,
-        sets,
-        excluded_regions,
-        confirmed_nodes,
-        kept_generations,
-    });
-}
-
-/// Purges the earlier copies of a stream whose shard set `region` is erasing. Other shards' files may still have them.
-pub(super) fn purge_earlier_copies(catalog: &mut Catalog, stream: StreamId, region: RegionId) {
-    let mut cleanup = catalog.moves.cleanup(stream).cloned().unwrap_or_default();
-    (cleanup.stream_id, cleanup.revision) = (stream.0, catalog.revision + 1);
-    cleanup.confirmed_nodes.clear();
-    cleanup.excluded_regions.push(region.0.into());
-    catalog.moves.insert_cleanup(cleanup);
-}
-
-fn confirm_cleanups(catalog: &mut Catalog, confirmation: v1::CatalogConfirmCleanups) -> bool {
-    let (node, mut changed) = (confirmation.node, false);
-    for (stream, revision) in confirmation.revisions {
-        let cleanup = catalog.moves.cleanup(StreamId(stream));
-        if let Some(mut cleanup) =
-            cleanup.filter(|row| row.revision == revision && !row.confirmed_nodes.contains(&node)).cloned()
-        {
-            cleanup.confirmed_nodes.push(node);
-            catalog.moves.insert_cleanup(cleanup.clone());
-            finish_cleanup_if_done(catalog, &cleanup);
-            changed = true;
-        }
-    }
-    changed
-}
-
-/// Nodes that were added meanwhile count too, because they may have received the frames from one that still had them.
-fn finish_cleanup_if_done(catalog: &mut Catalog, cleanup: &v1::CatalogMoveCleanup) {
-    let stream = StreamId(cleanup.stream_id);
-    if !catalog.nodes().all(|node| cleanup.confirmed_nodes.contains(&node.id.0)) {
-        return;
-    }
-    if !cleanup.kept_generations.is_empty() {
-        let (revision, confirmed_nodes, kept_generations) = (catalog.revision + 1, Vec::new(), Vec::new());
-        catalog.moves.insert_cleanup(v1::CatalogMoveCleanup {
-            revision,
-            confirmed_nodes,
-            kept_generations,
-            ..cleanup.clone()
-        });
-    } else if !cleanup
-        .excluded_regions
-        .iter()
-        .any(|id| is_tier_erasing(catalog, stream, RegionId(*id as u16)))
-    {
-        catalog.moves.remove_cleanup(stream);
-        if catalog.stream(stream).is_none() {
-            catalog.moves.last_generations.remove_mut(&stream);
-        }
-    }
 }
 
 /// Returns the placement of a stream's next copy, or the reason why it cannot be copied now.

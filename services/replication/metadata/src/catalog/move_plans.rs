@@ -13,15 +13,16 @@ use meridian_wire::v1;
 use super::domain_changes::check_covered_stream;
 use super::error::CatalogError;
 use super::fields::field_to_u16;
-use super::move_changes::{discard_move, move_error};
+use super::move_cleanups::discard_move;
 use super::move_rows::{MovePhase, StreamMove};
 use super::rows::StreamRow;
-use super::shard_set_changes::{
-    RegionRestriction, SHARDS_PER_SET, active_regions_of_shard_set, check_min_regions,
-    check_stream_keeps_home_and_history, create_shard_set, is_stored_nowhere, resolve_regions,
-    resolve_stream_regions, shard_set_error, tenant_shard_set,
-};
 use super::shard_set_rows::ShardSetOwner;
+use super::shard_set_rules::{
+    RegionRestriction, SHARDS_PER_SET, active_regions_of_shard_set, check_min_regions,
+    check_stream_keeps_home_and_history, configured_regions, create_shard_set, has_regions_and_priority,
+    is_placed_as_configured, is_stored_nowhere, resolve_regions, resolve_stream_regions, shard_set_error,
+    tenant_restriction, tenant_shard_set,
+};
 use super::state::Catalog;
 
 /// A stream's own set changes its regions without a copy, but costs idle CPU. Further streams share pools.
@@ -29,40 +30,6 @@ const MAX_OWN_SETS: usize = 16;
 const MAX_EQUAL_OWN_SETS: usize = 2;
 /// The remaining shard numbers are reserved for pools, tenants and `shard grow`.
 const SHARD_NUMBERS_FOR_OWN_SETS: u16 = 8192;
-
-fn tenant_restriction(catalog: &Catalog, row: &StreamRow) -> RegionRestriction {
-    active_regions_of_shard_set(catalog, tenant_shard_set(catalog, row.tenant)?)
-}
-
-/// Returns the regions that should store a stream, without those that were removed from the cluster.
-pub(super) fn configured_regions(catalog: &Catalog, row: &StreamRow) -> RegionRestriction {
-    if row.settings.regions.is_empty() {
-        return tenant_restriction(catalog, row);
-    }
-    let regions =
-        catalog.event_storing_regions().filter(|region| row.settings.regions.contains(&region.name));
-    Some(regions.map(|region| region.id).collect())
-}
-
-fn has_regions_and_priority(
-    catalog: &Catalog,
-    set: ShardNo,
-    regions: &RegionRestriction,
-    priority: Priority,
-) -> bool {
-    catalog.priority_of(set) == priority
-        && catalog.shard_set(set).and_then(|set| active_regions_of_shard_set(catalog, set)) == *regions
-}
-
-/// Whether a stream's shards have its regions and priority, and each of those regions can write its lanes.
-pub fn is_placed_as_configured(catalog: &Catalog, row: &StreamRow) -> bool {
-    let regions = configured_regions(catalog, row);
-    let mut writers = catalog
-        .event_storing_regions()
-        .filter(|region| regions.as_ref().is_none_or(|ids| ids.contains(&region.id)));
-    has_regions_and_priority(catalog, row.first_shard(), &regions, row.settings.priority)
-        && writers.all(|region| row.custodian(region.origin()) == region.origin())
-}
 
 /// Whether a shard set, or 0 for the regions' own shards, can be the target of a stream's move.
 pub fn may_move_to(catalog: &Catalog, row: &StreamRow, set: ShardNo) -> bool {
@@ -78,13 +45,6 @@ pub fn may_move_to(catalog: &Catalog, row: &StreamRow, set: ShardNo) -> bool {
     is_open
         && set != row.first_shard()
         && has_regions_and_priority(catalog, set, &configured_regions(catalog, row), row.settings.priority)
-}
-
-impl Catalog {
-    /// Whether balancing may move a stream: it belongs to a user, and has never had a move, not even a cancelled one.
-    pub fn may_move_automatically(&self, row: &StreamRow) -> bool {
-        !self.moves.last_generations.contains_key(&row.id) && self.require_non_system_stream(row.id).is_ok()
-    }
 }
 
 pub(super) fn may_create_own_set(catalog: &Catalog, regions: &RegionRestriction, priority: Priority) -> bool {
@@ -359,4 +319,8 @@ pub(super) fn forget_stream(catalog: &mut Catalog, row: &StreamRow) {
     if catalog.moves.cleanup(row.id).is_none() {
         catalog.moves.last_generations.remove_mut(&row.id);
     }
+}
+
+pub(super) fn move_error(row: &StreamRow, problem: &str) -> CatalogError {
+    shard_set_error(format!("cannot move stream {}: {problem}", row.name))
 }

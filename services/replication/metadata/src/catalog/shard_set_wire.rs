@@ -1,6 +1,6 @@
 //! The commands that change shard sets, and the protobuf form of the commands and the sets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_types::{
@@ -14,7 +14,7 @@ use super::error::{CatalogError, malformed_error};
 use super::fields::{field_to_u16, invalid_name_error};
 use super::rows::StreamSettings;
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow, ShardSets};
-use super::tenant_move_rows::TenantMoves;
+use super::tenant_move_rows::{TenantMove, TenantMoves};
 
 /// A change to shard sets. A stream's own regions and priority are not changed here, but by a stream update.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -245,4 +245,60 @@ pub(super) fn shard_sets_from_wire(wire: Option<v1::CatalogShardSets>) -> Result
         tenant_moves: Arc::new(TenantMoves::from_wire(wire.tenant_moves.unwrap_or_default())?),
         default_shards: wire.default_shards.map(shard_range_from_wire).transpose()?,
     })
+}
+
+impl TenantMoves {
+    fn to_wire(&self) -> Option<v1::CatalogTenantMoves> {
+        let pending = self.pending.values().map(|row| v1::CatalogTenantMove {
+            tenant_id: row.tenant.0,
+            regions: row.regions.iter().map(ToString::to_string).collect(),
+            target: Some(shard_range_to_wire(row.target)),
+            phase: row.phase.into(),
+            step: row.step,
+            confirmed_nodes: row.confirmed_nodes.iter().map(|node| node.0).collect(),
+            abandoned_copies: row.abandoned_copies,
+            blocked_by: row.blocked_by.clone(),
+            writers: row.writers.clone(),
+            last_shard_restore: row.last_shard_restore,
+        });
+        let moved = self.unmoved_origins.iter().map(|(tenant, origins)| v1::CatalogMovedTenant {
+            tenant_id: tenant.0,
+            unmoved_origins: origins.clone(),
+        });
+        (self.last_step > 0).then(|| v1::CatalogTenantMoves {
+            pending: pending.collect(),
+            moved: moved.collect(),
+            coordinator_generation: self.coordinator_generation,
+            last_step: self.last_step,
+        })
+    }
+
+    fn from_wire(wire: v1::CatalogTenantMoves) -> Result<Self, CatalogError> {
+        let mut pending = BTreeMap::new();
+        for row in wire.pending {
+            let row = TenantMove {
+                tenant: TenantId(row.tenant_id),
+                phase: row.phase(),
+                regions: region_names_from_wire(row.regions)?,
+                target: shard_range_from_wire(row.target.unwrap_or_default())?,
+                step: row.step,
+                confirmed_nodes: row.confirmed_nodes.into_iter().map(NodeId).collect(),
+                abandoned_copies: row.abandoned_copies,
+                blocked_by: row.blocked_by,
+                writers: row.writers,
+                last_shard_restore: row.last_shard_restore,
+            };
+            pending.insert(row.tenant, row);
+        }
+        Ok(Self {
+            pending,
+            unmoved_origins: wire
+                .moved
+                .into_iter()
+                .map(|row| (TenantId(row.tenant_id), row.unmoved_origins))
+                .collect(),
+            coordinator_generation: wire.coordinator_generation,
+            last_step: wire.last_step,
+        })
+    }
 }

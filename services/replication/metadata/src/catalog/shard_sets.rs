@@ -10,8 +10,8 @@ use meridian_types::generation::Generation;
 use meridian_types::home::StreamHome;
 use meridian_types::limits::SHARDS;
 use meridian_types::{
-    Lane, Origin, Partition, Priority, RegionId, RegionName, Seq, ShardId, ShardNo, ShardRange, StreamId,
-    TenantId,
+    Lane, NodeId, Origin, Partition, Priority, RegionId, RegionName, Seq, ShardId, ShardNo, ShardRange,
+    StreamId, TenantId,
 };
 
 use super::domains::FailoverDomain;
@@ -19,6 +19,7 @@ use super::move_rows::{MovePhase, StreamMove, StreamPlacement};
 use super::rows::StreamRow;
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 use super::state::Catalog;
+use super::tenant_move_rows::{TenantMove, TenantMovePhase};
 
 impl Catalog {
     /// Returns the set that contains the shard number. A retired set is found until every region has erased it.
@@ -260,7 +261,60 @@ impl Catalog {
         ranges.flat_map(ShardRange::iter).map(|no| ShardId { origin, no }).collect()
     }
 
+    /// Whether balancing may move a stream: it belongs to a user, and has never had a move, not even a cancelled one.
+    pub fn may_move_automatically(&self, row: &StreamRow) -> bool {
+        !self.moves.last_generations.contains_key(&row.id) && self.require_non_system_stream(row.id).is_ok()
+    }
+
     pub fn priority_of(&self, no: ShardNo) -> Priority {
         self.shard_set(no).map_or_else(Priority::default, |set| set.priority)
+    }
+}
+
+// Tenant moves.
+impl Catalog {
+    pub fn tenant_move(&self, tenant: TenantId) -> Option<&TenantMove> {
+        self.shard_sets.tenant_moves.pending.get(&tenant)
+    }
+
+    pub fn tenant_moves(&self) -> impl Iterator<Item = &TenantMove> {
+        self.shard_sets.tenant_moves.pending.values()
+    }
+
+    /// Returns the move that the nodes work on. There is at most one, because each shard has one fence row.
+    pub fn active_tenant_move(&self) -> Option<&TenantMove> {
+        self.tenant_moves()
+            .find(|row| !matches!(row.phase, TenantMovePhase::Queued | TenantMovePhase::Restricting))
+    }
+
+    /// Increases whenever a copy of a tenant's state begins or ends. Coordinators then reload their state.
+    pub fn coordinator_generation(&self) -> u64 {
+        self.shard_sets.tenant_moves.coordinator_generation
+    }
+
+    /// Whether the leader of `shard` may serve the tenant's groups called `name`.
+    pub fn may_coordinate(&self, shard: ShardId, tenant: TenantId, name: &str) -> bool {
+        self.tenant_move(tenant).is_none_or(|row| row.phase != TenantMovePhase::Copying)
+            && !self.has_unused_copy(shard, tenant, name)
+    }
+
+    /// Whether any rows that `shard` has of the groups called `name` are a tenant move's staged or replaced copy.
+    pub fn has_unused_copy(&self, shard: ShardId, tenant: TenantId, name: &str) -> bool {
+        (shard.no.is_in_set() || self.shard_sets.tenant_moves.unmoved_origins.contains_key(&tenant))
+            && self.shard_of_group(shard.origin, tenant, name) != Some(shard)
+    }
+
+    /// Returns the shard set that has the state which `origin` wrote for a tenant. `None` for the default shards.
+    pub(super) fn group_state_set(&self, origin: Origin, tenant: TenantId) -> Option<ShardRange> {
+        let unmoved = self.shard_sets.tenant_moves.unmoved_origins.get(&tenant);
+        let has_moved = unmoved.is_none_or(|origins| !origins.contains(&origin.into()));
+        self.tenant(tenant)?.shard_set_shards.filter(|_| has_moved)
+    }
+
+    /// Returns the nodes that have not confirmed the move's current step.
+    pub fn unconfirmed_nodes_of(&self, pending: &TenantMove) -> Vec<NodeId> {
+        let nodes =
+            self.nodes().filter(|node| self.event_storing_regions().any(|region| region.id == node.region));
+        nodes.map(|node| node.id).filter(|node| !pending.confirmed_nodes.contains(node)).collect()
     }
 }

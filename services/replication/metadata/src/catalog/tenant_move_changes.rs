@@ -10,8 +10,9 @@ use meridian_wire::v1;
 use super::error::CatalogError;
 use super::region_state::RegionState;
 use super::rows::TenantRow;
-use super::shard_set_changes::{SHARDS_PER_SET, create_shard_set, restrict_tenant, shard_set_error};
+use super::shard_set_changes::restrict_tenant;
 use super::shard_set_rows::ShardSetOwner;
+use super::shard_set_rules::{SHARDS_PER_SET, create_shard_set, shard_set_error};
 use super::state::Catalog;
 use super::tenant_move_rows::{TenantMove, TenantMovePhase as Phase, TenantMoves};
 

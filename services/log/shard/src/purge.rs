@@ -32,6 +32,18 @@ impl ShardHost {
         self.purge_files(tokio::task::spawn_blocking(find_files).await??).await
     }
 
+    /// Like [`ShardHost::purge_erased_shards`], for the frames of `shards` whose state rows are no longer live.
+    pub async fn purge_dead_state_rows(&self, shards: BTreeSet<ShardId>) -> io::Result<Option<u64>> {
+        let (index, volume) = (self.shared.index.clone(), self.shared.volume.clone());
+        let find_files = move || {
+            shards.iter().try_for_each(|shard| index.purge_state_rows(*shard)).map_err(io::Error::other)?;
+            erase::find_files_to_purge(&volume, |header| {
+                header.kind == FrameKind::CursorCommit && shards.contains(&header.shard_id())
+            })
+        };
+        self.purge_files(tokio::task::spawn_blocking(find_files).await??).await
+    }
+
     /// Waits until no file of this node holds events of the discarded generations of `streams`. This node's replicas must
     /// have received all frames of those generations. Otherwise like [`Self::purge_erased_shards`].
     pub async fn purge_discarded_copies(&self, streams: BTreeSet<StreamId>) -> io::Result<Option<u64>> {

@@ -263,7 +263,17 @@ impl DiskPressureHandler {
         let DiskFullPolicy::DropOldest(mirrored_through) = self.policy.clone() else {
             return Ok(Vec::new());
         };
-        let bytes_to_free = self.bytes_to_remove(shortfall_bytes);
+        let mut bytes_to_free = self.bytes_to_remove(shortfall_bytes);
+        // A move's second copy must not displace any events.
+        let mut rows = self.reader.index().iter_lanes();
+        while bytes_to_free > 0
+            && let Some((lane, state)) = rows.next().transpose()?
+        {
+            if self.reader.logical_lane(lane).is_none() {
+                bytes_to_free =
+                    bytes_to_free.saturating_sub(state.total_bytes.saturating_sub(state.dropped_bytes));
+            }
+        }
         if bytes_to_free == 0 {
             self.has_failed_to_free_space = false;
             return Ok(Vec::new());

@@ -41,7 +41,7 @@ impl ReadRouter {
         mut pending_shards: BTreeSet<ShardId>,
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let deadline = Instant::now() + SHARD_QUERY_TIMEOUT;
-        let (generation, mut extents) = (ReadGeneration::current(self, stream), Vec::new());
+        let (generation, mut extents) = (ReadGeneration::in_region(self, stream)?, Vec::new());
         loop {
             generation.check(self)?;
             let mut shards_by_leader: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();

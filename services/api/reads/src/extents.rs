@@ -205,7 +205,7 @@ impl ReadRouter {
         time: Option<Timestamp>,
         timeout: Duration,
     ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
-        let generation = ReadGeneration::current(self, stream);
+        let generation = ReadGeneration::in_region(self, stream)?;
         let query_local = |shards| self.local_lane_extents(stream, shards, time);
         let query_remote = |node, shards: Vec<ShardId>| async move {
             let response = self.peers().lane_extents(node, stream, &shards, time.map(|time| time.0)).await?;

@@ -77,6 +77,18 @@ impl ReadGeneration {
         Self { stream, number: row_of(&node.catalog().state(), stream).map_or(0, StreamRow::generation) }
     }
 
+    /// Begins a read of this region's replicas.
+    ///
+    /// # Errors
+    /// PLACEMENT_REFUSED if the stream has moved out of the region, where it would look empty.
+    pub fn in_region(node: &NodeContext, stream: StreamId) -> Result<Self, ApiError> {
+        match node.catalog().state().stream(stream) {
+            Some(row) if row.generation() > 0 => node.check_stores_stream(row).map(|()| Self::of(row)),
+            Some(row) => Ok(Self::of(row)),
+            None => Ok(Self::current(node, stream)),
+        }
+    }
+
     /// Begins a read of this node's replicas.
     ///
     /// # Errors

@@ -8,8 +8,8 @@ mod key_scan;
 mod merge;
 mod order;
 mod quota;
-pub mod sources;
-mod stalls;
+mod sources;
+pub mod stalls;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -23,7 +23,7 @@ use crate::access::new_key::build_stored_key;
 use crate::admin::Admin;
 use crate::homes::probes::reaches_majority;
 use crate::move_messages::{tenant_move_progress, tenant_regions};
-use crate::streams::move_stream::wait_for_switch;
+use crate::operate::move_stream::wait_for_switch;
 use meridian_gateway::Gateway;
 use meridian_gateway::audit::changes::AuditedCallOutcome;
 use meridian_gateway::audit::request::NewKeyId;

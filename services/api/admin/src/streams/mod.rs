@@ -2,11 +2,9 @@
 //!
 //! This module never touches stored events. Each region drops events according to the catalog.
 
-pub(crate) mod convert;
 pub mod deletions;
 mod disk_forecast;
 pub mod gaps;
-pub(crate) mod move_stream;
 pub(crate) mod retention;
 pub(crate) mod settings;
 pub mod stream_service;

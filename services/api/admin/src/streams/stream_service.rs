@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
+use crate::operate::move_stream::{adopt_dead_letter_streams, wait_for_switch};
 use crate::stream_message::{home_settings, stream_to_wire};
-use crate::streams::move_stream::{adopt_dead_letter_streams, wait_for_switch};
 use crate::streams::settings::parse_settings;
 use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_NODE_CONFIRMATION_TIMEOUT};
 use meridian_groups::protection::check_no_protected_groups;

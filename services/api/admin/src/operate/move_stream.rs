@@ -13,7 +13,7 @@ use meridian_types::{RegionId, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, timeout_at};
 
-use super::convert::wait_for_nodes;
+use super::convert_stream::wait_for_nodes;
 use crate::admin::Admin;
 use crate::stream_message::stream_to_wire;
 
@@ -50,7 +50,7 @@ pub(crate) async fn move_stream(
 
 /// Makes the default dead-letter streams of a stream's queues follow it. Before feature level 14, the catalog recorded
 /// them only for a stream with its own shards. A stream with another name may be shared, and so keeps its regions.
-pub(super) async fn adopt_dead_letter_streams(admin: &Admin, stream: &StreamRow) -> Result<(), ApiError> {
+pub(crate) async fn adopt_dead_letter_streams(admin: &Admin, stream: &StreamRow) -> Result<(), ApiError> {
     let catalog = admin.catalog().state();
     let mut candidates = unlinked_dead_letter_streams(&catalog, stream);
     if candidates.is_empty() || !catalog.has_feature_level(FeatureLevel::V0_4) {

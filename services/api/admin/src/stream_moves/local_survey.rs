@@ -89,7 +89,7 @@ async fn find_obstacle(admin: &Admin, layout: &MoveLayout, sources: &[ShardId]) 
         // A complete shard stays complete, so the switch need not ask all nodes again.
         if layout.switch_revision.is_none()
             && shard.origin.is_past(local)
-            && !Box::pin(admin.region().is_past_shard_complete(shard)).await
+            && !Box::pin(meridian_region::is_past_shard_complete(admin.region(), shard)).await
         {
             return Ok(format!(
                 "shard {} can still recover events from before its region's restore; start or remove the region's missing nodes",

@@ -16,7 +16,6 @@ use meridian_wire::v1::stalled_transaction::State;
 use crate::backend::{ReadRequest, ReadResult};
 use crate::error_codes;
 use crate::fetch::aborted::AbortedTransactions;
-use crate::fetch::read_replica::Redirect;
 use crate::fetch_response::{PartitionRecords, PartitionResponse};
 use crate::topic::names::Topic;
 
@@ -269,15 +268,11 @@ impl FetchCollector {
 
     /// Redirects the partitions that `choose` selects. Only their offsets are read, because clients discard batches that
     /// come with a redirect.
-    pub fn redirect_partitions(&mut self, choose: impl Fn(&Topic, Lane) -> Option<Redirect>) {
-        for slot in &mut self.partitions {
-            let Ok(read) = slot else { continue };
-            match choose(&read.topic, read.lane) {
-                Some(Redirect::To(replica)) => {
-                    (read.preferred_replica, read.budget.remaining_bytes) = (Some(replica), 0)
-                }
-                Some(Redirect::RefreshMetadata) => *slot = Err(ResponseError::NotLeaderOrFollower),
-                None => {}
+    pub fn redirect_partitions(&mut self, choose: impl Fn(&Topic, Lane) -> Option<BrokerId>) {
+        for read in self.partitions.iter_mut().flatten() {
+            read.preferred_replica = choose(&read.topic, read.lane);
+            if read.preferred_replica.is_some() {
+                read.budget.remaining_bytes = 0;
             }
         }
     }

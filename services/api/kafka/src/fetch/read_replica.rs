@@ -17,13 +17,6 @@ use crate::topics::replicas::{PartitionReplicas, broker_id, stored_lane};
 /// confirm OFFSET_OUT_OF_RANGE. librdkafka also backs off after redirects that are less than a minute apart.
 pub(super) const MIN_REDIRECT_INTERVAL: Duration = Duration::from_secs(60);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Redirect {
-    To(BrokerId),
-    /// This node reaches no other replica, so the client must look for the leader itself.
-    RefreshMetadata,
-}
-
 /// The time at which each partition was last redirected on a connection.
 #[derive(Default)]
 pub(crate) struct RecentRedirects(Mutex<BTreeMap<Lane, Instant>>);
@@ -60,7 +53,7 @@ impl<'a> ReplicaSelector<'a> {
     }
 
     /// Returns `None` if this node should serve the partition.
-    pub fn redirect(&self, caller: &impl Caller, topic: &Topic, lane: Lane) -> Option<Redirect> {
+    pub fn redirect(&self, caller: &impl Caller, topic: &Topic, lane: Lane) -> Option<BrokerId> {
         if self.zone_nodes.is_empty() || topic.is_internal() || self.recent.0.lock().contains_key(&lane) {
             return None;
         }
@@ -77,19 +70,20 @@ fn choose(
     zone_nodes: &[NodeId],
     replicas: &PartitionReplicas,
     is_read_replica: impl Fn(NodeId) -> bool,
-) -> Option<Redirect> {
+) -> Option<BrokerId> {
     // The Java client ignores a preferred replica that Metadata does not list for the partition.
     let is_suitable = |node: NodeId| replicas.in_sync.contains(&broker_id(node)) && is_read_replica(node);
     let zone_replica = || zone_nodes.iter().copied().find(|node| is_suitable(*node)).map(broker_id);
     if !zone_nodes.contains(&local_node) {
-        zone_replica().map(Redirect::To)
+        zone_replica()
     } else if is_suitable(local_node) {
         None
     } else if replicas.leader == broker_id(local_node) {
-        (replicas.in_sync.len() == 1 && !replicas.offline.is_empty()).then_some(Redirect::RefreshMetadata)
+        // A node that reaches no other replica is probably cut off. If the others are down instead, the client returns.
+        replicas.offline.first().copied().filter(|_| replicas.in_sync.len() == 1)
     } else {
         // Name the leader instead of returning an error, after which franz-go would stay on this node.
-        Some(Redirect::To(zone_replica().unwrap_or(replicas.leader)))
+        Some(zone_replica().unwrap_or(replicas.leader))
     }
 }
 
@@ -99,7 +93,7 @@ mod tests {
 
     #[test]
     fn prefers_an_in_sync_replica_in_the_zone_and_otherwise_the_leader() {
-        let to = |node| Some(Redirect::To(BrokerId(node)));
+        let to = |node| Some(BrokerId(node));
         // Nodes 1 to 3 are the replicas, and the first live one is the advertised leader.
         for (local, zone, live, lagging, expected, case) in [
             (1, [2, 5], vec![1, 2, 3], 0, to(2), "follower in the zone"),
@@ -111,7 +105,7 @@ mod tests {
             (3, [2, 3], vec![1, 2, 3], 0, None, "a follower keeps its client"),
             (2, [2, 5], vec![1, 2, 3], 2, to(1), "a lagging follower returns its client"),
             (5, [2, 5], vec![1, 2, 3], 0, to(2), "the replica has moved"),
-            (2, [2, 5], vec![2], 2, Some(Redirect::RefreshMetadata), "isolated follower"),
+            (2, [2, 5], vec![2], 2, to(1), "isolated follower"),
         ] {
             let all = [1, 2, 3].map(BrokerId).to_vec();
             let (in_sync, offline): (Vec<_>, Vec<_>) =

@@ -90,6 +90,7 @@ CHAOS_PARTS = {
     "smoke": ["stored::", "kills::"],
     "failover": ["one_order::"],
     "upgrade": ["upgrade::"],
+    "zones": ["zones::"],
     "machines": ["cluster::", "disks::", "network::", "short::", "partitions_and_clocks::"],
     "storage": ["damage::", "full_disk::", "gaps::", "identity::", "restored::", "settling_kills::"],
     "other": ["."],
@@ -98,6 +99,12 @@ SIMULATION_PARTS = {
     "mutants": ["checkers_catch_mutants"],
     "coverage": ["invariants_hold_and_coverage_is_complete", "invariants_hold_while_regions_and_links_change"],
     "smoke": ["."],
+}
+NODE_SIMULATION_PARTS = {
+    "tiering": ["tiering_"],
+    "placement": ["zones_", "balancing_"],
+    "conversions": ["conversions_"],
+    "nodes": ["."],
 }
 
 
@@ -119,6 +126,11 @@ def chaos(part: str, *covers: str, setup: str = "") -> Step:
 def simulation(part: str) -> Step:
     command = nextest(f"{SIMULATION_TESTS} & {tests_of_part(SIMULATION_PARTS, part)}")
     return rust_tests(f"sim:{part}", command, covers=SIMULATED_FILES)
+
+
+def node_simulation(part: str) -> Step:
+    command = nextest(f"{NODE_SIMULATION_TESTS} & {tests_of_part(NODE_SIMULATION_PARTS, part)}")
+    return rust_tests(f"sim:{part}", command, covers=NODE_SIMULATION_FILES)
 
 
 def end_to_end(name: str, command: str, *covers: str) -> Step:
@@ -191,7 +203,7 @@ def released(in_rotation: bool) -> Iterator[Step]:
 GATE = [
     chaos("smoke"),
     simulation("smoke"),
-    rust_tests("sim:nodes", nextest(f"{NODE_SIMULATION_TESTS} & not test(/^tiering_/)"), covers=NODE_SIMULATION_FILES),
+    node_simulation("nodes"),
     model("home-1"),
     *map(client, ["go", *PACKAGED_CLIENTS]),
 ]
@@ -202,13 +214,15 @@ ROTATION = [
     rust_tests("failover-clusters", nextest(FAILOVER_CLUSTER_TESTS), covers=[*SERVER, "services/node/tests/*"]),
     chaos("machines", "chaos/live/*", *DATA_PATH),
     chaos("storage", *DATA_PATH),
+    chaos("zones", *DATA_PATH),
     chaos("other", "infra/observability/*", *SERVER),
     simulation("coverage"),
-    rust_tests("sim:tiering", nextest(f"{NODE_SIMULATION_TESTS} & test(/^tiering_/)"), covers=NODE_SIMULATION_FILES),
+    *map(node_simulation, ["tiering", "placement", "conversions"]),
     *map(model, ["ordered-1", "regional-1", "regional-3", "home-3"]),
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),
     kafka_clients("compaction", "services/api/compaction/*", "services/api/reads/*"),
+    kafka_clients("zones", "services/api/reads/*", "services/replication/region/src/*"),
     kafka_clients("failover", *FAILOVER_FILES),
     replace(kafka_clients("drill", *FAILOVER_FILES, *DRILL_FILES), random_seed=True),
     end_to_end("demo", 'infra/demo.sh "$MERIDIAN_BIN"', "infra/demo.sh", SHELL_LAUNCHER, *FAILOVER_FILES, *COMMAND),

@@ -25,7 +25,8 @@ rbac:
   # Lets users with the roles `admin` and `edit` manage the application resources of their namespace, and `view` read them.
   aggregateToDefaultRoles: true
   # Lets the operator get Kubernetes nodes, for their zone label. Without it, only pods that are pinned to a zone know their zone.
-  readNodeZones: true
+  # If unset, a new installation has this permission, and an upgrade changes nothing.
+  # readNodeZones: true
 
 # Limits incoming connections to the operator, and to the nodes of all regions in the release's namespace.
 # Each list holds NetworkPolicy peers. The operator and the nodes can always reach the nodes.

@@ -21,3 +21,15 @@ labels:
 {{- define "meridian.applicationResources" -}}
 meridianstreams, meridiangroups, meridianschemas, meridianserviceaccounts, meridiangrants
 {{- end }}
+
+{{/* Not empty if the operator may get Kubernetes nodes. By default, an upgrade does not add that permission, because Kubernetes would
+refuse it if the user who upgrades lacks it. */}}
+{{- define "meridian.readsNodeZones" -}}
+{{- if hasKey .Values.rbac "readNodeZones" }}
+  {{- if .Values.rbac.readNodeZones }}true{{ end }}
+{{- else if .Release.IsUpgrade }}
+  {{- range (lookup "rbac.authorization.k8s.io/v1" "ClusterRole" "" "meridian-operator").rules }}
+    {{- if has "nodes" .resources }}true{{ end }}
+  {{- end }}
+{{- else }}true{{ end }}
+{{- end }}

@@ -43,8 +43,7 @@ rules:
   - apiGroups: [""]
     resources: [namespaces]
     verbs: [get]
-  {{- /* `helm upgrade --reuse-values` leaves the value unset. */}}
-  {{- if dig "readNodeZones" true .Values.rbac }}
+  {{- if include "meridian.readsNodeZones" . }}
   # For the zone label of the Kubernetes node that a pod runs on.
   - apiGroups: [""]
     resources: [nodes]

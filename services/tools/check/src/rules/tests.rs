@@ -197,7 +197,6 @@ fn zone_survival_mut(facts: &mut ClusterDiagnostics) -> &mut ZoneSurvival {
 const CASES: &[TestCase] = &[
     (|_| {}, &[]),
     (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
-    (|facts| zone_survival_mut(facts).set_state(NoZones), &[]),
     (
         |facts| zone_survival_mut(facts).set_state(AtRisk),
         &[(Check::Zones, Warning, "us", "does not survive")],
@@ -207,7 +206,7 @@ const CASES: &[TestCase] = &[
             zone_survival_mut(facts).set_state(NoZones);
             facts.nodes.extend([healthy_node(10, "us"), healthy_node(11, "us")]);
         },
-        &[(Check::Zones, Warning, "us", "no node has a zone")],
+        &[],
     ),
     (
         |facts| {

@@ -32,25 +32,15 @@ pub fn check_zone_survival(facts: &ClusterDiagnostics) -> Vec<Finding> {
     facts.overview.regions.iter().filter_map(check_region).collect()
 }
 
-/// Reports the regions without zones. It warns only if zones would change which nodes store a shard.
+/// Notes the regions without zones, whose verdict must stay as in earlier releases. The note belongs to `quorum`, so
+/// that `zones` is not listed as passed.
 pub fn check_missing_zones(facts: &ClusterDiagnostics) -> Vec<Finding> {
-    let check_region = |region: &WorldRegion| {
-        if region.zone_survival.as_ref()?.state() != State::NoZones || has_configured_zone(facts, region) {
-            return None;
-        }
-        let replicas = facts.region(&region.name)?.topology.replication as usize;
-        let finding = if facts.nodes_in_service(&region.name).count() > replicas {
-            let message = "no node has a zone, so one zone may hold a majority of a shard's replicas";
-            Finding::new(Check::Zones, Verdict::Warning, message)
-                .with_advice("Set node.zone on every node", MANUAL_PAGE)
-        } else {
-            let message = "no node has a zone; every node stores every shard, so the region survives a zone that \
-                           has fewer than half of the nodes";
-            Finding::new(Check::Zones, Verdict::Ok, message)
-        };
-        Some(finding.in_region(&region.name))
+    let message = "zone survival is unknown, because no node has a zone; see docs/operate/zones.md";
+    let has_no_zones = |region: &&WorldRegion| {
+        region.zone_survival.as_ref().is_some_and(|survival| survival.state() == State::NoZones)
     };
-    facts.overview.regions.iter().filter_map(check_region).collect()
+    let regions = facts.overview.regions.iter().filter(has_no_zones);
+    regions.map(|region| Finding::new(Check::Quorum, Verdict::Ok, message).in_region(&region.name)).collect()
 }
 
 fn has_configured_zone(facts: &ClusterDiagnostics, region: &WorldRegion) -> bool {

@@ -65,17 +65,15 @@ resource "meridian_api_key" "it" {
 	expect(terraform(`regions = ["us"]`, "", true, "plan"), "it already has streams", "The apply will fail, unless")
 
 	const ordered = "order = \"global\"\n"
-	expect(terraform("", ordered, false, "plan"), "it needs a home region", "Set home_region")
-	expect(terraform("", ordered+`home_region = "mars"`, false, "plan"), "cannot be the home")
-	expect(terraform("", ordered+`home_region = "eu"`, true, "apply", "-auto-approve"), "keep the Kafka offsets of eu", "1 changed, 0 destroyed")
-	// Only a new stream can be ordinary again.
-	expect(terraform("", `regions = ["mars"]`, false, "plan"), "cannot be created")
-	expect(terraform("", `regions = ["us", "eu", "ap"]`, true, "apply", "-auto-approve"), "DATA ERASED", "was replaced")
+	expect(terraform("", ordered, true, "plan"), "keep the Kafka offsets of us", "1 to change, 0 to destroy")
+	expect(terraform("", `home_region = "mars"`, false, "plan"), "cannot be the home")
+	expect(terraform("", ordered+"regions = [\"eu\", \"ap\"]\nhome_region = \"us\"", false, "plan"), "cannot be the home")
+	expect(terraform("", ordered+`regions = ["us", "eu", "ap"]`, true, "apply", "-auto-approve"), "DATA ERASED", "was replaced")
 	contract, err := c.direct().schemas.GetStreamContract(t.Context(), &v1.GetStreamContractRequest{Stream: &v1.StreamRef{Tenant: "dry", Stream: "orders"}})
 	if contract.GetContract().GetOwner() != "shop" {
 		t.Errorf("the new stream has the contract %v: %v", contract, err)
 	}
-	lifted := terraform("", "", true, "plan", "-replace=meridian_stream.it")
+	lifted := terraform("", ordered, true, "plan", "-replace=meridian_stream.it")
 	expect(lifted, "DATA LEAVES REGION", "To keep the restriction")
 	if strings.Contains(lifted, "RESIDENCY LIFTED") {
 		t.Errorf("the plan warns twice: %s", lifted)

@@ -38,7 +38,7 @@ func homeRegion() schema.StringAttribute {
 	return schema.StringAttribute{Optional: true, Validators: []validator.String{nameValidator{"region"}},
 		MarkdownDescription: "Preferred home. Without `order`, it makes the stream a home stream, which one region writes and which has the same Kafka offsets " +
 			"in every region; you cannot then remove it. Adding it converts an ordinary stream, and only this region's events keep their Kafka offsets. " +
-			"For an ordered stream, it is otherwise optional. " +
+			"For an ordered stream, it is optional. " +
 			"Changing it moves the home without losing events. " +
 			"Terraform does not undo a failover, or a move that was made outside Terraform. A home stream ignores it while its tenant's `survive` covers the stream."}
 }
@@ -100,13 +100,37 @@ func (m *streamModel) needsConversion(state *streamModel) bool {
 	return m.initialHome() != nil && (!m.Order.Equal(state.Order) || state.CurrentHomeRegion.IsNull())
 }
 
-// canConvert is false only if a node is known to be too old, because the alternative to a conversion deletes events.
+// canConvert is false only if the cluster is known to be too old, because the alternative to a conversion deletes events.
 func (c *clusterClient) canConvert(ctx context.Context) bool {
 	if c == nil {
 		return true
 	}
-	supported, err := c.supports(ctx, featureLevelV04)
-	return supported || err != nil
+	topology, err := c.topology(ctx)
+	return err != nil || topology.GetActiveFeatureLevel() >= featureLevelV04
+}
+
+// needsNewStream reports whether a change of order comes with one that an existing stream refuses, so that only a replacement applies both.
+func (m *streamModel) needsNewStream(state *streamModel) bool {
+	hasOwnShards := func(m *streamModel) bool {
+		return !m.Regions.IsNull() || !m.Priority.IsNull() && m.Priority.ValueString() != defaultPriority
+	}
+	partitions := m.Partitions.ValueInt64()
+	shrinks := partitions > 0 && partitions < state.EffectivePartitions.ValueInt64() && !m.Partitions.Equal(state.Partitions)
+	return !m.Order.Equal(state.Order) && (shrinks || hasOwnShards(m) && !hasOwnShards(state))
+}
+
+// oldestRegion returns a stream's oldest active region. Unlike the connected region, it is the same for a plan and its apply.
+func (c *clusterClient) oldestRegion(ctx context.Context, stream *v1.Stream) (string, error) {
+	topology, err := c.topology(ctx)
+	for _, region := range topology.GetRegions() {
+		stores := func(member *v1.StreamRegion) bool {
+			return member.GetName() == region.GetName() && member.GetState() == v1.StreamRegion_STATE_ACTIVE
+		}
+		if region.GetState() == v1.RegionState_REGION_STATE_ACTIVE && (len(stream.GetRegions()) == 0 || slices.ContainsFunc(stream.GetRegions(), stores)) {
+			return region.GetName(), nil
+		}
+	}
+	return "", err
 }
 
 // planHome plans current_home_region, and rejects an impossible change of the stream's kind. isCreated is also true for a replacement.
@@ -132,7 +156,7 @@ func (m *streamModel) planHome(state *streamModel, isCreated, isConverted bool, 
 			fmt.Sprintf("A stream cannot become ordinary again. Set home_region = %s, or set order = \"global\" so that every region writes.", state.HomeRegion))
 	case state.CurrentHomeRegion.IsNull():
 		diags.AddAttributeError(path.Root("home_region"), "Cannot add a home to the stream "+state.key(),
-			"Converting a stream requires version 0.4.0. Upgrade the cluster's nodes, or remove home_region.")
+			"Converting a stream requires version 0.4.0. Upgrade the cluster and run `meridian upgrade finalize`, or remove home_region.")
 	}
 }
 
@@ -172,7 +196,7 @@ func (m *streamModel) isAddingHomeRegion(state *streamModel) bool {
 }
 
 // convert gives the stream its planned kind.
-func (m *streamModel) convert(ctx context.Context, c *operation, state *streamModel) (*v1.Stream, error) {
+func (m *streamModel) convert(ctx context.Context, c *operation, state *streamModel, current *v1.Stream) (*v1.Stream, error) {
 	request := &v1.ConvertStreamRequest{Stream: m.ref(), Kind: v1.StreamKind_STREAM_KIND_HOME}
 	if m.isOrdered() {
 		request.Kind = v1.StreamKind_STREAM_KIND_ORDERED
@@ -180,10 +204,13 @@ func (m *streamModel) convert(ctx context.Context, c *operation, state *streamMo
 	if state.CurrentHomeRegion.IsNull() {
 		request.Home = m.HomeRegion.ValueString()
 	}
-	response, err := c.regions.ConvertStream(ctx, request)
-	if hasReason(err, "INVALID_ARGUMENT") && m.HomeRegion.IsNull() {
-		err = withAdvice(err, "Set home_region.")
+	if request.Home == "" && current.GetHome() == nil {
+		var err error
+		if request.Home, err = c.oldestRegion(ctx, current); err != nil {
+			return nil, err
+		}
 	}
+	response, err := c.regions.ConvertStream(ctx, request)
 	return response.GetStream(), err
 }
 
@@ -199,7 +226,7 @@ func (m *streamModel) updateHome(ctx context.Context, c *operation, state *strea
 	var converted *v1.Stream
 	if m.needsConversion(state) {
 		var err error
-		if converted, err = m.convert(ctx, c, state); err != nil {
+		if converted, err = m.convert(ctx, c, state, current); err != nil {
 			return nil, err
 		}
 		if current = converted; !m.isOrdered() {

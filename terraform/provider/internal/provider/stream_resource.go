@@ -165,7 +165,7 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 	isNew := req.State.Raw.IsNull()
 	plan.planTopicSettings(ctx, req.Config, &state, &resp.Diagnostics)
 	desired := plan.withDefaultsForRemoved(&state)
-	isConverted := !isNew && plan.needsConversion(&state) && r.canConvert(ctx)
+	isConverted := !isNew && plan.needsConversion(&state) && !plan.needsNewStream(&state) && r.canConvert(ctx)
 	if !isNew {
 		state.planReplacement(&plan, isConverted, resp)
 		warnIfRegionsOmitted("stream "+state.key(), state.Regions, plan.Regions, &resp.Diagnostics)
@@ -226,7 +226,8 @@ func (m *streamModel) planReplacement(plan *streamModel, isConverted bool, resp 
 		}
 		reason := "The " + name + " of a stream cannot be changed. "
 		if name == "order" {
-			reason = "A conversion in place requires version 0.4.0, and either `order` or `home_region`. "
+			reason = "A conversion in place requires a finalised upgrade to 0.4.0, and either `order` or `home_region`. " +
+				"It cannot remove partitions, or add `regions` or a `priority`. "
 		}
 		resp.RequiresReplace.Append(path.Root(name))
 		m.rejectIfProtected(&resp.Diagnostics)

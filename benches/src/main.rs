@@ -33,6 +33,7 @@ mod retention;
 mod round;
 mod rows;
 mod run;
+mod scale;
 mod schemas;
 mod server;
 mod site;
@@ -150,6 +151,10 @@ struct Args {
     /// partition. A PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     history: Option<f64>,
+    /// Runs the suite for balancing and many streams instead of the standard benchmarks. A PART below 1 scales the
+    /// workload down by that factor.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["soak", "history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    scale: Option<f64>,
     /// Runs the soak test for MINUTES instead of the standard benchmarks. Its chart is written next to --out, or to
     /// soak.svg.
     #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
@@ -317,6 +322,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
         .or(args.ordered)
         .or(args.survival)
         .or(args.history)
+        .or(args.scale)
         .or(args.soak)
     {
         let report = match (args.groups, args.queues, args.kafka) {
@@ -329,6 +335,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
             _ if args.ordered.is_some() => Box::pin(ordered::measure(scale, &args.only, dir)).await?,
             _ if args.survival.is_some() => Box::pin(survival::measure(scale, &args.only, dir)).await?,
             _ if args.history.is_some() => Box::pin(history::measure(scale, &args.only, dir)).await?,
+            _ if args.scale.is_some() => Box::pin(scale::measure(scale, &args.only, dir)).await?,
             _ if args.soak.is_some() => {
                 let chart_path = args.out.clone().unwrap_or_else(|| "soak".into()).with_extension("svg");
                 Box::pin(soak::measure(scale, dir, &chart_path)).await?

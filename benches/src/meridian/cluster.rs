@@ -129,10 +129,23 @@ impl MeridianCluster {
         let region = Region::new(site, std::slice::from_ref(&spec), None)?;
         let node_dir = self.dir.join(format!("node-{}", spec.id));
         let mut node = Node::start(binary, spec, &founders, node_dir).await?;
-        node.add_own_region_to_cluster(binary).await?;
+        node.join_cluster(binary, &["region", "add", site.region]).await?;
         node.wait_until_ready().await?;
         self.nodes.push(node);
         self.regions.push(region);
+        Ok(())
+    }
+
+    /// Adds nodes to the first region. The cluster must have security off and no added nodes.
+    pub async fn add_nodes(&mut self, binary: &Path, count: usize) -> Result<(), BenchError> {
+        let founders: Vec<NodeSpec> = self.nodes.iter().map(|node| node.spec.clone()).collect();
+        for id in (founders.len() + 1..).take(count) {
+            let spec = NodeSpec::new(&founders[0].site, id, SecurityMode::Off)?;
+            let mut node = Node::start(binary, spec, &founders, self.dir.join(format!("node-{id}"))).await?;
+            node.join_cluster(binary, &["node", "add"]).await?;
+            node.wait_until_ready().await?;
+            self.nodes.push(node);
+        }
         Ok(())
     }
 

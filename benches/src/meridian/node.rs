@@ -109,19 +109,19 @@ impl Node {
         Ok(Self { spec, dir, process })
     }
 
-    /// Adds the node's region to the cluster, with this node as its only one.
+    /// Runs `meridian ARGS --config FILE` with this node's file, to add the node or its region to the cluster.
     ///
     /// # Errors
-    /// Fails if `meridian region add` fails.
-    pub async fn add_own_region_to_cluster(&self, binary: &Path) -> Result<(), BenchError> {
-        let log_path = self.dir.join("region-add.log");
+    /// Fails if the command fails.
+    pub async fn join_cluster(&self, binary: &Path, args: &[&str]) -> Result<(), BenchError> {
+        let (log_path, name) = (self.dir.join("join.log"), format!("`meridian {}`", args.join(" ")));
         let mut command = self.spec.site.command(binary, &log_path)?;
-        command.args(["region", "add", self.spec.site.region, "--config"]).arg(self.dir.join("node.toml"));
-        if command.status().await.map_err(wrap_io_error("run `meridian region add`"))?.success() {
+        command.args(args).arg("--config").arg(self.dir.join("node.toml"));
+        if command.status().await.map_err(wrap_io_error(format!("run {name}")))?.success() {
             return Ok(());
         }
         let output = std::fs::read_to_string(log_path).unwrap_or_default();
-        Err(BenchError::other(format!("`meridian region add` failed; output:\n{output}")))
+        Err(BenchError::other(format!("{name} failed; output:\n{output}")))
     }
 
     /// Waits until the node reports that it is ready.

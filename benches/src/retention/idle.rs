@@ -2,22 +2,18 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _};
-use meridian_sdk::v1::{Event, PublishRequest, StreamRef};
 use tokio::time::sleep;
 
 use super::{BenchMeasurement, WorkloadScale, start_cluster};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::meridian::{connect_event_client, idle_stream_name};
 use crate::plan::TargetBound;
+use crate::scale::publish_to_idle_streams;
 use crate::usage::CpuSnapshot;
 
 const STREAM_COUNT: u64 = 100_000;
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
-const PUBLISH_CONCURRENCY: usize = 64;
 
 pub async fn measure(
     bench: &BenchRunner<'_>,
@@ -29,15 +25,7 @@ pub async fn measure(
     let streams = scale.scale_count(STREAM_COUNT);
     let meridian_cluster = cluster.as_meridian()?;
     meridian_cluster.create_idle_streams(streams, Some(WEEK)).await?;
-    let client = connect_event_client(&meridian_cluster.regions()[0]).await?;
-    let publish_futures = futures::stream::iter(0..streams).map(|number| {
-        let mut client = client.clone();
-        let stream = Some(StreamRef { tenant: "default".to_owned(), stream: idle_stream_name(number) });
-        let event = Event { value: Some(Bytes::from_static(b"one")), ..Event::default() };
-        let request = PublishRequest { stream, events: vec![event], ..PublishRequest::default() };
-        async move { client.publish(request).await.map(drop) }
-    });
-    publish_futures.buffer_unordered(PUBLISH_CONCURRENCY).try_for_each(|()| async { Ok(()) }).await?;
+    publish_to_idle_streams(meridian_cluster, streams).await?;
     bench.wait_until_idle(&cluster).await?;
     let idle_cores_with_retention = measure_idle_cpu_usage(&cluster, scale).await?;
     cluster.shutdown().await?;

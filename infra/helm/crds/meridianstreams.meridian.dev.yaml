@@ -114,8 +114,8 @@ spec:
                 type: boolean
               home:
                 description: |-
-                  Makes a new stream a home stream, which one region writes, or an ordered stream. If omitted, an existing stream
-                  keeps its home.
+                  Makes the stream a home stream, which one region writes, or an ordered stream. An existing ordinary stream is
+                  converted, which cannot be undone. If omitted, an existing stream keeps its home.
                 nullable: true
                 properties:
                   automaticFailover:
@@ -124,14 +124,16 @@ spec:
                       ordered stream, whose home always does.
                     type: boolean
                   globalOrder:
-                    description: >-
-                      Makes the stream an ordered stream, which all regions write and all readers
-                      receive in one order. Cannot change.
+                    description: |-
+                      Makes the stream an ordered stream, which all regions write and all readers receive in one order. Changing it
+                      converts the stream. To convert an ordered stream to a home stream, write `false`.
+                    nullable: true
                     type: boolean
                   region:
                     description: |-
-                      The first home. Defaults to the region in which the stream is created. It is ignored once the stream exists, so
-                      that a failover is never undone.
+                      The first home. Defaults to the region in which the stream is created. Required to convert an ordinary stream
+                      with several regions, because only this region's events keep their Kafka offsets. It is ignored once the stream has
+                      a home, so that a failover is never undone.
                     type: string
                 type: object
               labels:

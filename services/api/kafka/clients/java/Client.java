@@ -10,6 +10,7 @@ import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.consumer.KafkaShareConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
+import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
@@ -18,11 +19,20 @@ public class Client {
 
     public static void main(String[] arguments) {
         String mode = arguments[0], bootstrap = arguments[1], topic = arguments[2], name = arguments[3];
-        String rack = System.getenv().getOrDefault("CLIENT_RACK", "");
-        Map<String, Object> group = Map.of("bootstrap.servers", bootstrap, "group.id", name, "client.rack", rack);
+        Map<String, Object> group = Map.of("bootstrap.servers", bootstrap, "group.id", name);
         if (mode.equals("consume")) {
             var consumer = new KafkaConsumer<>(group, new StringDeserializer(), new StringDeserializer());
             consumer.subscribe(List.of(topic));
+            while (true) {
+                report(consumer.poll(POLL_TIMEOUT));
+            }
+        }
+        if (mode.equals("assign")) {
+            Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap, "auto.offset.reset", "earliest",
+                "isolation.level", "read_committed", "client.rack", System.getenv("CLIENT_RACK"));
+            var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer());
+            var partitions = consumer.partitionsFor(topic).stream();
+            consumer.assign(partitions.map(each -> new TopicPartition(topic, each.partition())).toList());
             while (true) {
                 report(consumer.poll(POLL_TIMEOUT));
             }

@@ -2,8 +2,8 @@
 
 The programs take the arguments MODE BOOTSTRAP TOPIC NAME. Mode `consume` joins the group NAME, and `share` (Java
 only) the share group NAME. Mode `produce` publishes each line of standard input with the key NAME. They print
-`event PARTITION OFFSET KEY VALUE` for each event that is received or acknowledged. CLIENT_RACK sets `client.rack` for
-the consumers of `LIBRARIES`.
+`event PARTITION OFFSET KEY VALUE` for each event that is received or acknowledged. Mode `assign` (`LIBRARIES` only)
+reads all committed events without a group, with CLIENT_RACK as its `client.rack`.
 """
 
 from __future__ import annotations

@@ -19,10 +19,14 @@ def report(error: object, record: Any) -> None:  # noqa: ANN401 (most of a messa
 
 
 def main(mode: str, bootstrap: str, topic: str, name: str) -> None:
-    if mode == "consume":
+    if mode != "produce":
         rack = os.environ.get("CLIENT_RACK", "")
         consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap, "group.id": name, "client.rack": rack})
-        consumer.subscribe([topic])
+        if mode == "assign":
+            partitions = consumer.list_topics(topic).topics[topic].partitions
+            consumer.assign([confluent_kafka.TopicPartition(topic, partition, 0) for partition in partitions])
+        else:
+            consumer.subscribe([topic])
         while True:
             if (record := consumer.poll(1)) is not None:
                 report(record.error(), record)

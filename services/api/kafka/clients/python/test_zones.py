@@ -40,21 +40,15 @@ def counter(node: dict[str, Any], name: str) -> int:
 
 
 class Consumers:
-    """One consumer of each library in zone b of us, and a producer."""
+    """One consumer of each library in zone b of us, and a producer. A group could repeat events after a rebalance."""
 
     def __init__(self, programs: Programs, stream: str, flags: str = "", origin: str = "us") -> None:
         meridian(f"stream create {stream} --partitions {PARTITIONS} {flags}", "us")
         topic = stream if flags or origin == "us" else f"{origin}.{stream}"
         self.stream, self.rounds = stream, 0
         self.producer = Producer({"bootstrap.servers": nodes(origin), "enable.idempotence": True})
-        self.applications = [Application(programs, library, "consume", "us", topic) for library in LIBRARIES]
-
-        # Most of the libraries start at the end.
-        def have_started() -> bool:
-            self.publish()
-            return all(len({each.partition for each in app.records()}) == PARTITIONS for app in self.applications)
-
-        wait_until(have_started, "every consumer to read every partition")
+        self.applications = [Application(programs, library, "assign", "us", topic) for library in LIBRARIES]
+        self.round_trip()
 
     def publish(self) -> list[str]:
         self.rounds += 1
@@ -84,7 +78,7 @@ class Consumers:
         for application in self.applications:
             for partition in range(PARTITIONS):
                 offsets = [record.offset for record in application.records() if record.partition == partition]
-                assert offsets == list(range(offsets[0], self.rounds)), f"{application.name}, partition {partition}"
+                assert offsets == list(range(self.rounds)), f"{application.name}, partition {partition}"
 
 
 @pytest.fixture(autouse=True)
@@ -97,9 +91,12 @@ def test_racks_are_zones() -> None:
     wait_until(lambda: [node.rack for node in admin.describe_cluster().result().nodes] == list("abca"), "the racks")
 
 
-@pytest.mark.parametrize(("stream", "flags"), [("mirrored", ""), ("home", "--home eu"), ("ordered", "--order global")])
-def test_reads_events_of_another_region_in_the_zone(java: Programs, stream: str, flags: str) -> None:
-    consumers = Consumers(java, stream, flags, origin="eu")
+@pytest.mark.parametrize(
+    ("stream", "flags", "origin"),
+    [("mirrored", "", "eu"), ("home", "--home eu", "eu"), ("ordered", "--order global --regions us", "us")],
+)
+def test_reads_each_kind_of_topic_in_the_zone(java: Programs, stream: str, flags: str, origin: str) -> None:
+    consumers = Consumers(java, stream, flags, origin)
     consumers.wait_until_in_zone()
     consumers.check_offsets()
 

@@ -15,16 +15,19 @@ import (
 
 func main() {
 	mode, bootstrap, topic, name := os.Args[1], os.Args[2], os.Args[3], os.Args[4]
-	options := []kgo.Opt{kgo.SeedBrokers(strings.Split(bootstrap, ",")...), kgo.Rack(os.Getenv("CLIENT_RACK"))}
+	options := []kgo.Opt{kgo.SeedBrokers(strings.Split(bootstrap, ",")...)}
 	if mode == "consume" {
 		options = append(options, kgo.ConsumerGroup(name), kgo.ConsumeTopics(topic))
+	}
+	if mode == "assign" {
+		options = append(options, kgo.ConsumeTopics(topic), kgo.Rack(os.Getenv("CLIENT_RACK")), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
 	}
 	client, err := kgo.NewClient(options...)
 	if err != nil {
 		log.Fatal(err)
 	}
 	ctx := context.Background()
-	for mode == "consume" {
+	for mode != "produce" {
 		fetches := client.PollFetches(ctx)
 		fetches.EachError(func(_ string, _ int32, err error) { log.Print(err) })
 		fetches.EachRecord(func(record *kgo.Record) { report(record, nil) })

@@ -116,7 +116,7 @@ pub enum Command {
     /// List, move, add, restore and repair shards.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Shard(shard::Command),
-    /// Show, pause and resume the automatic balancing of leaders and replicas.
+    /// Show, pause and resume automatic balancing.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Balance(meridian_topology::balance::Command),
     /// List, add, remove, fail over and restore regions.
@@ -478,7 +478,7 @@ mod tests {
             ("schema", "register diff config contract clients asyncapi"),
             ("shard", "grow repair"),
             ("sink", "run"),
-            ("stream", "trim fill recover forget"),
+            ("stream", "trim fill recover forget convert"),
             ("tenant", "home keys rotate-key"),
             ("transaction", "skip excluded"),
             ("upgrade", "finalize"),

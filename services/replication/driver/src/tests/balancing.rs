@@ -63,9 +63,10 @@ impl LoadedRegion {
             for node in 1..=self.harness.boot_numbers.len() as u32 {
                 if self.dead_node != Some(node) {
                     self.report(node);
-                    self.answer_fences();
                 }
             }
+            self.harness.step(DriverInput::Tick);
+            self.answer_fences();
             assert!(self.pending_move_count() <= 4);
         }
         let changes = std::mem::take(&mut self.harness.proposed_changes);
@@ -100,15 +101,18 @@ impl LoadedRegion {
                 ShardCounters { epoch, written_bytes, written_events: 0, stored_bytes: Some(SHARD_BYTES) },
             );
         }
-        self.harness.step(DriverInput::Heartbeat(Heartbeat {
+        let heartbeat = Heartbeat {
             node,
             boot_number: Boot(1),
             is_disk_full: false,
             is_stopping: self.harness.stopping_nodes.contains(&id),
             led_shards,
             unplaced_shard_end_seqs: BTreeMap::new(),
-        }));
-        self.harness.step(DriverInput::Load(load));
+        };
+        // A step for each report would make the tests ten times slower.
+        let now = Timestamp(self.harness.now_ms);
+        self.harness.driver.liveness.record_heartbeat(heartbeat, now);
+        self.harness.driver.balancer.record_load(load, now);
     }
 
     fn answer_fences(&mut self) {

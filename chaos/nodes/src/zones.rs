@@ -163,11 +163,10 @@ impl Scenario<'_> {
         }
         let grown = async {
             while self.shards().await.get(number as usize).is_none_or(|shard| shard.members.len() < 4) {
-                sleep(POLL_INTERVAL / 2).await;
+                sleep(POLL_INTERVAL / 8).await;
             }
         };
         timeout(Duration::from_secs(5), grown).await.ok()?;
-        sleep(POLL_INTERVAL * rand::random_range(0..3_u32)).await;
         self.context.count("zones: zone lost during a move");
         from.zone.get()
     }

@@ -216,6 +216,9 @@ impl NodeTable {
         }
         let region_nodes =
             || topology.nodes.iter().filter(|reported_node| reported_node.region == topology.region);
+        // The nodes of an isolated zone report all others as dead. Believing them would keep every retry in that zone.
+        let sees_majority =
+            2 * region_nodes().filter(|node| node.live == Some(false)).count() < region_nodes().count();
         let mut changed_nodes = Vec::new();
         for reported_node in region_nodes() {
             let id = NodeId(reported_node.id);
@@ -229,7 +232,7 @@ impl NodeTable {
                 NodeIndex(self.entries.len() - 1)
             });
             let node = &mut self.entries[node_index.0];
-            (node.id, node.is_dead) = (Some(id), reported_node.live == Some(false));
+            (node.id, node.is_dead) = (Some(id), sees_majority && reported_node.live == Some(false));
             if !node.is_seed && !is_same_endpoint(&node.endpoint, &reported_node.endpoint) {
                 node.endpoint.clone_from(&reported_node.endpoint);
                 (node.is_address_verified, node.avoid_until, node.consecutive_failures) = (false, None, 0);
@@ -301,6 +304,21 @@ mod tests {
         nodes.apply_topology(NodeIndex(0), &topology(1, &[(1, "us", "a:1")]));
         assert_eq!(nodes.index_of(NodeId(2)), None);
         assert!(!nodes.has_several_nodes());
+    }
+
+    #[test]
+    fn retries_skip_dead_nodes_unless_a_minority_reports_them() {
+        let rows = [(1, "us", "a:1"), (2, "us", "b:1"), (3, "us", "c:1"), (4, "us", "d:1")];
+        for (dead, expected) in [(3..4, [1, 3, 0]), (3..5, [1, 2, 3])] {
+            let (mut nodes, mut report) =
+                (NodeTable::new(rows.map(|row| row.2.to_owned())), topology(1, &rows));
+            report.nodes.iter_mut().for_each(|node| node.live = Some(!dead.contains(&node.id)));
+            nodes.apply_topology(NodeIndex(0), &report);
+            for index in expected {
+                nodes.switch_away_if_current(nodes.current_node, Instant::now());
+                assert_eq!(nodes.current_node, NodeIndex(index), "{dead:?}");
+            }
+        }
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::home_conversion::{STREAM, convert, cursor, start};
 use crate::homes::{read, subscribe};
 use crate::kafka_client::{KafkaClient, to_topic_name};
 use crate::kafka_groups::join_group;
-use crate::subscribe::{from_earliest, values_by_partition};
+use crate::subscribe::from_earliest;
 use crate::support::*;
 
 const LATEST: i64 = -1;
@@ -185,6 +185,8 @@ async fn open_transaction_cancels_the_conversion_and_can_still_commit() {
     assert_eq!(eu.call(3, request.with_committed(true)).await.error_code, 0);
     convert(&nodes[0], "us").await.unwrap();
     assert_eq!(eu.produce(STREAM, batch_of(&["new"], None), 30_000).await, Ok(2));
-    let (batches, _) = subscribe(&nodes[0], from_earliest()).await.read_until_caught_up().await;
-    assert_eq!(values_by_partition(&batches)[&0], ["committed", "new"]);
+    let mut reader = subscribe(&nodes[0], from_earliest()).await;
+    assert_eq!(read(&mut reader, 1).await, [["committed"]]);
+    assert!(matches!(reader.next().await, Ok(v1::subscribe_response::Response::Skipped(_))), "the marker");
+    assert_eq!(read(&mut reader, 1).await, [["new"]]);
 }

@@ -460,6 +460,8 @@ impl GroupRequestContext<'_> {
     fn record_reader(&self, state: &mut GroupState, mut reader: Reader) {
         let (Some(group), catalog) = (&mut state.group, self.manager.catalog().state()) else { return };
         match &mut reader {
+            // A Kafka subscription can remain from before a conversion.
+            Reader::Native if group.subscription.is_some() => {}
             _ if !has_topic_per_origin(&catalog, group) => return,
             Reader::KafkaStandalone if !group.members.is_empty() => return,
             Reader::KafkaMembers(origins) | Reader::ShareMember(origins) => {

@@ -270,11 +270,14 @@ pub fn lag_origins(catalog: &Catalog, group: &Group) -> OriginFilter {
 pub(crate) fn reported_cursor(catalog: &Catalog, group: &Group) -> Cursor {
     let mut cursor = group.resume_cursor(|_| true);
     let Some(history) = catalog.homes().regional_history(cursor.stream) else { return cursor };
-    // The subscription has not changed since the conversion.
-    let subscribed = group.subscription.clone().unwrap_or_else(|| committed_origins(group)).0;
-    if subscribed.is_empty()
-        || !are_kafka_notes(group.committed_lane_positions().map(|position| position.offset_metadata))
-    {
+    // Since the conversion, only a Meridian client can have changed the subscription, to all origins.
+    let notes = || group.committed_lane_positions().map(|position| position.offset_metadata);
+    let subscribed = match &group.subscription {
+        Some(subscription) => subscription.0.clone(),
+        None if are_kafka_notes(notes()) => committed_origins(group).0,
+        None => BTreeSet::new(),
+    };
+    if subscribed.is_empty() || group.queue_settings.is_some() {
         return cursor;
     }
     let committed: BTreeSet<Lane> = group.committed_lane_positions().map(|position| position.lane).collect();

@@ -576,6 +576,17 @@ fn data_with_converted_and_coupled_streams_opens() {
     assert_eq!(credits["home"]["region"], "ap", "{credits}");
 }
 
+/// Opens the archive of `tests/stored/pack-kinds.sh`.
+#[test]
+fn data_with_changed_kinds_and_zones_opens() {
+    let cluster = open_cluster_from_release("level-14-kinds");
+    check_recorded_commands(&cluster);
+    for (stream, kind) in [("ordered", "home"), ("home-ordered-home", "ordered")] {
+        let _ = cluster.run_cli(&["stream", "convert", stream, "--to", kind, "--yes"]).assert_success();
+    }
+    check_recorded_commands(&cluster);
+}
+
 /// Opens the archive of `tests/stored/pack-restores.sh`.
 #[test]
 fn data_after_restores_opens() {

@@ -78,7 +78,7 @@ function BalanceDetails({ balance, nameOf }: { balance: GetBalanceResponse; name
         numeric: true,
         cell: (row) => formatByteRate(Number(row.writeBytesPerSecond)),
       },
-      { id: 'stored', header: 'Stored', numeric: true, cell: (row) => formatBytes(row.usedBytes) },
+      { id: 'logs', header: 'Log size', numeric: true, cell: (row) => formatBytes(row.usedBytes) },
     ],
     [nameOf],
   );

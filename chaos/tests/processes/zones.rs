@@ -29,6 +29,8 @@ fn set_zone(cluster: &TestCluster, name: &str, zone: &str) {
 
 fn wait_for_finding(cluster: &TestCluster, text: &str) {
     wait_until(&format!("`check` says {text:?}"), WAIT_TIMEOUT, || {
+        // `check` is expensive for every node, and its verdict is cached for this long.
+        std::thread::sleep(Duration::from_secs(1));
         let report: Value = cluster.run_cli(&["check", "--json"]).json();
         let findings = report["findings"].as_array().expect("a list");
         let finding = findings.iter().find(|finding| finding["check"] == "zones").map(Value::to_string);

@@ -48,7 +48,7 @@ impl ClusterSize {
 pub async fn measure(context: &Context) -> Result<(), Violation> {
     let cluster = &context.cluster;
     timeout(TIME_LIMIT, Box::pin(exchange_events(context))).await.map_err(|_| {
-        Invariant::Progress.violated(format!("the regions did not exchange events in {TIME_LIMIT:?}"))
+        Invariant::Progress.violated(format!("the nodes did not start and exchange events in {TIME_LIMIT:?}"))
     })??;
     cluster.add_to_timeline("every region has read the events of all regions");
     let sample = || -> Vec<Usage> {
@@ -72,6 +72,11 @@ pub async fn measure(context: &Context) -> Result<(), Violation> {
 }
 
 async fn exchange_events(context: &Context) -> Result<(), Violation> {
+    for node in &context.cluster.nodes {
+        while !std::fs::read_to_string(node.log_path()).is_ok_and(|log| log.contains("gateway: ready")) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
     let writer = &Box::pin(Writer::create(context, "size")).await?;
     let end = &Box::pin(writer.mark_end()).await;
     let violations = join_all(context.regions().iter().map(|&region| async move {

@@ -20,6 +20,8 @@ pub const SPARE_REGION: &str = "spare";
 pub const BUCKET_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// The Base64 digits that fill the initial master key and its replacement.
 pub const MASTER_KEYS: [char; 2] = ['1', '2'];
+/// Further nodes join after the bootstrap, which allows 64 founders.
+const MAX_FOUNDERS_PER_REGION: usize = 6;
 const BLOCK_BYTES: usize = 4096;
 /// Starts the block that follows a volume's last round.
 const END_MARKER: &[u8] = b"ENDOFLOG";
@@ -73,7 +75,7 @@ impl Node {
     }
 
     fn is_founder(&self) -> bool {
-        ![WITNESS_REGION, SPARE_REGION].contains(&self.region)
+        self.number <= MAX_FOUNDERS_PER_REGION && ![WITNESS_REGION, SPARE_REGION].contains(&self.region)
     }
 
     /// Kills the node's process, if it has one. The node restarts unless it is held.

@@ -72,6 +72,12 @@ pub async fn measure(context: &Context) -> Result<(), Violation> {
 }
 
 async fn exchange_events(context: &Context) -> Result<(), Violation> {
+    let joiners = context.cluster.nodes.iter().filter(|node| !node.is_founder());
+    try_join_all(joiners.map(|node| async move {
+        let args = format!("node add --config {}", node.config_path());
+        context.cluster.command(node.region, &args).await.require_success()
+    }))
+    .await?;
     for node in &context.cluster.nodes {
         while !std::fs::read_to_string(node.log_path()).is_ok_and(|log| log.contains("gateway: ready")) {
             sleep(POLL_INTERVAL).await;

@@ -74,7 +74,7 @@ impl Node {
         nodes
     }
 
-    fn is_founder(&self) -> bool {
+    pub fn is_founder(&self) -> bool {
         self.number <= MAX_FOUNDERS_PER_REGION && ![WITNESS_REGION, SPARE_REGION].contains(&self.region)
     }
 

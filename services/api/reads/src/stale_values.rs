@@ -15,6 +15,7 @@ use meridian_types::{Hlc, Lane, NodeId, Offset};
 use meridian_wire::{ApiError, Reason};
 
 use crate::blocking::run_blocking;
+use crate::bucket::bucket_wait::{unless_waiting_for_bucket, wait_for_bucket};
 use crate::compaction_progress::{LaneProgress, LanePurge};
 use crate::lane_read::{LaneBatch, damaged_batch_error};
 use crate::local_batches::retain_events;
@@ -219,7 +220,16 @@ async fn compare_with_replica(
 ) -> Result<(), PeerError> {
     let mut next = read.unchecked.start;
     while next < read.unchecked.end {
-        let (batches, is_stale) = reads.peers().read_stored_lane(node, lane, next, limit as u64).await?;
+        let remote_read = Box::pin(reads.peers().read_stored_lane(node, lane, next, limit as u64));
+        let (batches, is_stale) = match unless_waiting_for_bucket(remote_read).await {
+            Ok(response) => response?,
+            // A wait restarts the whole read, which never ends if the replica cannot cache all of its parts.
+            Err(_) if read.truncate(next) => break,
+            Err(wait) => {
+                wait_for_bucket(wait).await;
+                continue;
+            }
+        };
         match read.compare(&batches, is_stale) {
             Some(end) if end > next => next = end,
             _ => break,
@@ -253,6 +263,15 @@ impl StaleRead {
         let start = batches.iter().find(is_covered).map_or(from, |first| first.base_offset);
         let end = batches.iter().rfind(is_covered).map_or(from, LaneBatch::next_offset);
         Self { batches, from, unchecked: start..end, removed: BTreeSet::new() }
+    }
+
+    /// Drops the batches that end after `end`. Does nothing and returns false if no event would remain.
+    fn truncate(&mut self, end: Offset) -> bool {
+        let is_kept = |batch: &LaneBatch| has_committed_events(batch) && batch.next_offset() <= end;
+        let Some(last) = self.batches.iter().rposition(is_kept) else { return false };
+        self.unchecked.end = self.unchecked.end.min(self.batches[last].next_offset());
+        self.batches.truncate(last + 1);
+        true
     }
 
     /// Records the holes of another replica's read, and returns its end. Ignores a read of another history.
@@ -360,6 +379,19 @@ mod tests {
             read(&[(first, true), (vec![batch(0, 1), hole(3, 20)], true)]),
             (vec![1, 2, 5, 6, 7, 8], true)
         );
+    }
+
+    #[test]
+    fn truncated_read_has_only_compared_batches() {
+        let purge = LanePurge { generation: 1, before: Offset(20), newest_event_time: Timestamp(5) };
+        for is_stale in [false, true] {
+            let mut read = StaleRead::new(vec![batch(0, 1), batch(3, 2)], Offset::ZERO, purge);
+            assert!(!read.truncate(Offset(2)));
+            let end = read.compare(&[batch(0, 1), hole(3, 4)], is_stale).unwrap();
+            assert!(read.truncate(end));
+            assert_eq!(read.unchecked.is_empty(), !is_stale);
+            assert_eq!(read.into_batches().unwrap().last().unwrap().next_offset(), Offset(3));
+        }
     }
 
     #[test]

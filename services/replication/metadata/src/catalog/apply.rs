@@ -16,6 +16,7 @@ use super::audit::apply_audit_change;
 use super::billing_changes::{change_billing, required_billing_feature_level};
 use super::command::{BootstrapCluster, CatalogChange, Command, CreateStream, HomeChange, UpdateStream};
 use super::compaction_changes::advance_horizons;
+use super::conversions::{begin_conversion, end_conversion};
 use super::convert::settings_from_wire;
 use super::deletions::{record_deletion_progress, record_stream_deletion};
 use super::domain_changes::{add_stream_to_domain, check_covered_stream, check_domain_size};
@@ -209,6 +210,12 @@ impl Catalog {
             CatalogChange::Homes(command) => match command.change {
                 Some(HomeChange::CreateStream(create)) => self.create_home_stream(create, at),
                 Some(HomeChange::Domain(change)) => change_domain_and_path(self, change, at),
+                Some(HomeChange::BeginConversion(begin)) => {
+                    begin_conversion(self, begin).map(CommandOutcome::HomesChanged)
+                }
+                Some(HomeChange::EndConversion(end)) => {
+                    Ok(CommandOutcome::HomesChanged(end_conversion(self, &end, at)))
+                }
                 change => change_homes(self, change, at),
             },
             CatalogChange::RaiseFeatureLevel(level) => self.raise_feature_level(level),

@@ -10,7 +10,6 @@ use meridian_types::{Lane, Partition, RegionId, ShardNo, StreamId, TenantId, Tim
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 
-use super::conversions::{begin_conversion, end_conversion};
 use super::domains::FailoverDomain;
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{field_to_u16, parse_cursor};
@@ -179,7 +178,7 @@ pub fn require_stream_home(
     Ok((stream.clone(), StreamHome::clone(home)))
 }
 
-/// Applies any `HomeChange` except the creation of a stream and the change of a domain.
+/// Applies any `HomeChange` except the creation or conversion of a stream, and the change of a domain.
 pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, now: Timestamp) -> Reply {
     let changed = match change {
         Some(HomeChange::BeginMove(begin)) => {
@@ -189,8 +188,6 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             }
             changed
         }
-        Some(HomeChange::BeginConversion(begin)) => begin_conversion(catalog, begin)?,
-        Some(HomeChange::EndConversion(end)) => end_conversion(catalog, &end, now),
         Some(HomeChange::AbandonBatch(batch)) => catalog.homes.abandon_batch(batch),
         Some(HomeChange::ResetOrder(reset)) => reset_order(catalog, reset)?,
         Some(HomeChange::CoupleStreams(streams)) => catalog.homes.couple_streams(&streams.stream_ids),
@@ -219,7 +216,13 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             changed
         }
         Some(HomeChange::SetKafkaDefaults(row)) => set_kafka_defaults(catalog, row)?,
-        Some(HomeChange::CreateStream(_) | HomeChange::Domain(_)) | None => {
+        Some(
+            HomeChange::CreateStream(_)
+            | HomeChange::Domain(_)
+            | HomeChange::BeginConversion(_)
+            | HomeChange::EndConversion(_),
+        )
+        | None => {
             return Err(malformed_error("the command contains no change of a home"));
         }
     };

@@ -13,8 +13,8 @@ use meridian_metadata::catalog::{
 };
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::log_ends::stored_ends_on;
-use meridian_types::home::{ORDER_PARTITION, StreamHome};
-use meridian_types::{Cursor, Lane, Offset, Origin, Partition, RegionId, ShardId, StreamId, listed};
+use meridian_types::home::StreamHome;
+use meridian_types::{Cursor, Lane, Offset, Origin, RegionId, ShardId, StreamId, listed};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -27,7 +27,6 @@ use super::mover::{
 };
 use super::ordered_conversion::write_history;
 use crate::admin::Admin;
-use crate::operate::diverged_mirrors::check_no_divergence;
 
 /// How long a conversion keeps publishers paused, so that open transactions can end.
 const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -106,7 +105,7 @@ async fn convert_and_wait(
     Err(ApiError::new(reason, format!("cannot convert stream {}: {problem}", row.name)))
 }
 
-/// Fails before publishers are paused if the home cannot mirror a region, or if a repair would replace converted events.
+/// Fails before publishers are paused if the home cannot mirror a region.
 async fn check_mirrors(
     admin: &Admin,
     row: &StreamRow,
@@ -124,12 +123,7 @@ async fn check_mirrors(
         let result = MoveSources::old_home(source, target).check_available(admin).await;
         result.map_err(|error| ApiError::new(error.reason, format!("cannot {action}: {}", error.message)))?;
     }
-    let mut lanes = Vec::new();
-    for origin in catalog.origins_of(row) {
-        let partitions = (0..row.settings.partitions).map(Partition).chain([ORDER_PARTITION]);
-        lanes.extend(partitions.map(|partition| Lane { stream: row.id, partition, origin }));
-    }
-    check_no_divergence(admin, &lanes, &action).await
+    Ok(())
 }
 
 /// Ends the conversion in a dry run's fork, with the events that this region has.

@@ -3,6 +3,7 @@
 //! those nodes.
 
 mod deliver;
+mod delivery_order;
 mod hole_reports;
 mod key_scan;
 mod merge;
@@ -28,6 +29,7 @@ use v1::subscribe_request::Request as RequestKind;
 use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::From;
 
+pub use self::delivery_order::DeliveryOrder;
 use self::hole_reports::HoleReports;
 use self::key_scan::KeyIndex;
 use self::merge::KeyOrderMergeState;
@@ -102,18 +104,6 @@ fn saturating_i64(bytes: u64) -> i64 {
 
 /// The response stream of a subscription and its final status.
 pub type SubscriptionOutput = (ReceiverStream<(bytes::Bytes, BytePermit)>, FinalStatusStream);
-
-/// The ordering guarantee of a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeliveryOrder {
-    /// Each key's events from one region stay in order, even across lanes.
-    ByKey,
-    /// Like `ByKey`, but does not wait for open transactions, and merges this region's own lanes only if they may have
-    /// partition barriers. For readers that merge the stored lanes themselves.
-    MirroredByKey,
-    /// Events are ordered only within each lane.
-    ByLane,
-}
 
 /// Opens a subscription whose first request specifies where to start.
 pub(crate) async fn open_subscription(

@@ -9,31 +9,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::plan::{Action, Plan, REGION_NAMES};
+use crate::plan::REGION_NAMES;
+use crate::plan::balancing::REPLICATION_FACTOR;
 use crate::violation::Invariant::{LoadIsBalanced, PausedBalancingMovesNothing, Progress};
 use crate::violation::Violation;
 
-const FIRST_BALANCING_SEED: u64 = 120_000;
 const REGION: &str = REGION_NAMES[0];
-const REPLICATION_FACTOR: usize = 3;
-/// Enough for every node of a region of up to six to come within 1.2 times the mean.
-const SHARD_COUNT: u32 = 12;
 const BALANCING_TIME_LIMIT: Duration = Duration::from_secs(300);
 /// Exceeds the time for which the balancer waits after a restart.
 const OBSERVATION_TIME: Duration = Duration::from_secs(35);
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
-
-pub fn add_to_plan(plan: &mut Plan) {
-    plan.balancing = plan.seed >= FIRST_BALANCING_SEED && plan.seed % 4 == 1 && is_possible(plan);
-    if plan.balancing {
-        plan.shards_per_region = SHARD_COUNT;
-    }
-}
-
-/// All nodes must be running at the end.
-fn is_possible(plan: &Plan) -> bool {
-    plan.nodes_per_region >= REPLICATION_FACTOR && !plan.survives && !plan.has(Action::Corrupt)
-}
 
 /// Leaves one node without leaders and, if possible, without replicas. Returns some time before the first move.
 pub async fn unbalance(cluster: &Cluster) -> Result<(), Violation> {

@@ -7,6 +7,8 @@
 //! guarantees that an elected leader has every committed frame.
 
 mod balance;
+mod balance_model;
+mod balance_round;
 mod config;
 mod core;
 mod effect;

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_driver::{BalanceStatus, DriverConfig, DriverInput, Effect, Heartbeat, PlacementDriver};
-use meridian_metadata::placement::{
-    BalancingChange, Command, Placement, PlacementChange, majority_size, reply_from_bytes,
-};
+use meridian_metadata::placement::{BalancingChange, Placement, PlacementChange, majority_size};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;
 use tokio::time::Instant;
@@ -16,11 +14,9 @@ use crate::convert::{elections_to_wire, to_replica_election};
 use crate::elections;
 use crate::inputs::AgentEvent;
 use crate::planned_election::request_planned_election;
+use crate::proposals::propose_placement_changes;
 use crate::region::Region;
 
-/// Maximum number of placement changes in one Raft command, which bounds the command's size.
-const MAX_CHANGES_PER_COMMAND: usize = 128;
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const BLOCKED_ELECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Runs the placement driver for as long as this node leads the placement group.
@@ -155,31 +151,6 @@ impl PlacementDriverRunner {
             Effect::AnnounceElections { node, elections } => {
                 inner.send(node, Word::Tell(elections_to_wire(&elections)))
             }
-        }
-    }
-}
-
-pub(crate) async fn propose_placement_changes(region: Region, changes: Vec<PlacementChange>) {
-    let mut succeeded = true;
-    for changes in changes.chunks(MAX_CHANGES_PER_COMMAND) {
-        let command = Command { changes: changes.to_vec() }.to_bytes();
-        match region.0.placement.propose_bytes(command, PROPOSE_TIMEOUT).await {
-            Ok(reply) => log_elected_leaders(changes, &reply),
-            Err(error) => {
-                tracing::warn!(%error, "failed to update shard placement; will retry");
-                succeeded = false;
-                break;
-            }
-        }
-    }
-    let _ = region.0.agent_events.send(AgentEvent::ProposalFinished(succeeded));
-}
-
-/// Logs one line for each election that placement accepted.
-fn log_elected_leaders(changes: &[PlacementChange], reply: &[u8]) {
-    for (change, outcome) in changes.iter().zip(reply_from_bytes(reply).unwrap_or_default()) {
-        if let (PlacementChange::Elect { shard, epoch, node, .. }, Ok(())) = (change, outcome) {
-            tracing::info!(%shard, leader = %node, epoch = epoch.0, "shard leader elected");
         }
     }
 }

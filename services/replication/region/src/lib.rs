@@ -46,6 +46,7 @@ mod past_shards;
 mod peer_connection;
 mod planned_election;
 mod presence;
+mod proposals;
 mod readiness;
 mod refill;
 mod region;

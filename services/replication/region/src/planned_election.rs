@@ -11,8 +11,8 @@ use meridian_types::ShardId;
 use meridian_wire::v1::word::Word;
 use tokio::time::{sleep, timeout};
 
-use crate::driver_runner::propose_placement_changes;
 use crate::handover::{HANDOVER_POLL_INTERVAL, STOP_ANNOUNCEMENT_DELAY};
+use crate::proposals::propose_placement_changes;
 use crate::region::Region;
 
 /// How long the batches in flight may take to reach all replicas.

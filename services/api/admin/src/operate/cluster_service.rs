@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
+use crate::operate::balance::{balance_status, update_balance};
 use crate::operate::extra_listeners::{LISTENER_METADATA_KEY, replace_endpoints_for_listener};
 use crate::operate::overview::get_node::describe_node;
 use crate::operate::overview::get_world::cluster_overview;
@@ -295,14 +296,14 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
         &self,
         _request: Request<v1::GetBalanceRequest>,
     ) -> Result<Response<v1::GetBalanceResponse>, Status> {
-        Ok(Response::new(self.0.balance_status()))
+        Ok(Response::new(balance_status(&self.0)))
     }
 
     async fn update_balance(
         &self,
         request: Request<v1::UpdateBalanceRequest>,
     ) -> Result<Response<v1::UpdateBalanceResponse>, Status> {
-        self.0.gateway().to_grpc_response(self.0.update_balance(request.into_inner()).await)
+        self.0.gateway().to_grpc_response(update_balance(&self.0, request.into_inner()).await)
     }
 
     async fn finalize_upgrade(

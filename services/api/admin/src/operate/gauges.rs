@@ -26,7 +26,7 @@ pub async fn collect_metrics(admin: &Admin) {
     update_tenant_gauges(admin);
     update_tier_gauges(admin);
     admin.update_address_gauges();
-    admin.update_balance_gauges();
+    super::balance::update_balance_gauges(admin);
     admin.update_gap_metrics();
     update_group_gauges(admin).await;
     metrics.link_memory_bytes.set(saturating_i64(admin.links().memory().reserved_bytes()));

@@ -24,7 +24,7 @@ struct Cooldown {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Cooldowns(BTreeMap<(MoveKind, ShardId, NodeId), Cooldown>);
+pub(crate) struct Cooldowns(BTreeMap<(MoveKind, ShardId, NodeId), Cooldown>);
 
 impl Cooldowns {
     pub fn record(&mut self, BalanceMove { kind, shard, from, to }: BalanceMove, now: Timestamp) {

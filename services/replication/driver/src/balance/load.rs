@@ -35,7 +35,7 @@ pub struct ShardCounters {
 
 /// Exponentially decaying sums. Dividing by `seconds` gives a rate that is unbiased from the first sample.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ShardLoad {
+pub(crate) struct ShardLoad {
     bytes: f64,
     events: f64,
     seconds: f64,
@@ -53,7 +53,7 @@ impl ShardLoad {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct LoadTable {
+pub(crate) struct LoadTable {
     reports: BTreeMap<NodeId, (LoadReport, Timestamp)>,
     shards: BTreeMap<ShardId, ShardLoad>,
 }

@@ -20,16 +20,16 @@ const MAX_DESTINATION_DISK_SHARE: f64 = 0.7;
 /// Bounds the search for a pair of leader moves.
 const MAX_FIRST_MOVES_OF_PAIRS: usize = 64;
 
-pub(super) type NodeLoads = BTreeMap<NodeId, f64>;
+pub(crate) type NodeLoads = BTreeMap<NodeId, f64>;
 
-pub(super) struct NodeModel {
+pub(crate) struct NodeModel {
     pub used_bytes: f64,
     pub capacity_bytes: f64,
     pub can_lead: bool,
     pub can_receive_replica: bool,
 }
 
-pub(super) struct ShardModel {
+pub(crate) struct ShardModel {
     pub id: ShardId,
     /// The replica set after any pending move.
     pub members: Vec<NodeId>,
@@ -41,7 +41,7 @@ pub(super) struct ShardModel {
     pub can_move_replica: bool,
 }
 
-pub(super) struct Planner {
+pub(crate) struct Planner {
     pub nodes: BTreeMap<NodeId, NodeModel>,
     pub shards: Vec<ShardModel>,
     pub zones: Zones,
@@ -191,7 +191,7 @@ impl Planner {
     }
 }
 
-pub(super) fn mean(loads: &NodeLoads) -> f64 {
+pub(crate) fn mean(loads: &NodeLoads) -> f64 {
     loads.values().sum::<f64>() / loads.len().max(1) as f64
 }
 

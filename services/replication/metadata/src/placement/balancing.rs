@@ -6,23 +6,13 @@ use meridian_types::{NodeId, ShardId};
 use meridian_wire::v1;
 use meridian_wire::v1::placement_balancing::Change as Wire;
 
+use super::command::BalancingChange;
 use super::convert::shard_from_wire_ref;
 use super::reply::{
     ChangeOutcome, PlacementError, PlacementErrorCode as Code, malformed_error, placement_error,
 };
 use super::rows::ReplicaMove;
 use super::state::Placement;
-
-/// A change that concerns automatic balancing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BalancingChange {
-    SetPaused(bool),
-    /// A move that the balancer chose. Rejected while balancing is paused or the shard is pinned.
-    AutomaticMove(ShardId, ReplicaMove),
-    /// An operator's move, which replaces an automatic one and pins the shard.
-    PinnedMove(ShardId, ReplicaMove),
-    UnpinAll,
-}
 
 impl Placement {
     pub fn is_balancing_paused(&self) -> bool {

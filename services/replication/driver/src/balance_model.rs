@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use meridian_metadata::placement::{Placement, ShardRow};
 use meridian_types::{NodeId, ShardId, Timestamp};
 
-use super::planner::{NodeModel, Planner, ShardModel, mean};
-use super::status::NodeLoad;
+use crate::balance::NodeLoad;
+use crate::balance::planner::{NodeModel, Planner, ShardModel, mean};
 use crate::core::PlacementDriver;
 
 /// Every shard weighs at least as much as this write rate, so that idle shards are spread by number.

@@ -183,9 +183,13 @@ impl Scenario<'_> {
             let delivery = publisher.try_send(event).map_err(|error| error.to_string())?;
             delivery.await.map_err(|error| format!("partition {partition} refuses a write: {error}"))
         });
-        try_join_all(writes).await?;
-        self.context.cluster.add_to_timeline("every partition has accepted a write");
-        let created = self.context.create_stream(&format!("zone-outage-{outage}"), 1).await;
-        created.map(drop).map_err(|violation| violation.detail)
+        let partitions = async {
+            try_join_all(writes)
+                .await
+                .map(|_| self.context.cluster.add_to_timeline("every partition has accepted a write"))
+        };
+        let name = format!("zone-outage-{outage}");
+        let (written, created) = join(partitions, self.context.create_stream(&name, 1)).await;
+        written.and(created.map(drop).map_err(|violation| violation.detail))
     }
 }

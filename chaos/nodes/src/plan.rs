@@ -1,5 +1,6 @@
 //! The plan of one run. A seed picks the topology, the workloads and a few kinds of action (swarm testing).
 
+pub mod balancing;
 pub mod conversions;
 pub mod storage;
 mod survival;
@@ -289,7 +290,7 @@ impl Plan {
         plan.majority_lease = seed % 5 == 2 && plan.can_survive() && plan.runs(Workload::Queue);
         plan.storage = StorageOptions::pick(&plan);
         plan.tiering = TieringOptions::pick(&plan);
-        crate::balancing::add_to_plan(&mut plan);
+        balancing::add_to_plan(&mut plan);
         // These come last and use no random choice, so that they do not change the rest of the plan. Mutants need
         // the plans with one workload.
         if plan.workloads.len() > 1 && plan.runs(Workload::Queue) && plan.can_restrict_regions() {

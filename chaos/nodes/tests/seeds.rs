@@ -166,7 +166,7 @@ fn zones_are_repaired_and_their_loss_is_survived() {
 fn balancing_settles_after_crashes() {
     next_seed_reaches(
         "120000",
-        &["balancing", "1 x 4", "PowerLoss"],
+        &["balancing, Events", "1 x 4", "PowerLoss"],
         &["balancing: faults began during moves", "balancing: region settled"],
     );
 }

@@ -2,8 +2,7 @@
 
 use meridian_types::{Boot, ClusterUuid, DiskUuid, LeaderEpoch, NodeId, RegionId, SetVersion, ShardId};
 
-use super::balancing::BalancingChange;
-use super::rows::SkippedTransaction;
+use super::rows::{ReplicaMove, SkippedTransaction};
 use crate::zones::NodeZone;
 
 /// A batch of changes, which are applied or rejected independently and in order. Retrying a change is safe: it either
@@ -106,6 +105,17 @@ pub enum PlacementChange {
     PutSkippedTransaction(SkippedTransaction),
     /// Removes the record of a skipped transaction.
     RemoveSkippedTransaction(SkippedTransaction),
+}
+
+/// A change that concerns automatic balancing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BalancingChange {
+    SetPaused(bool),
+    /// A move that the balancer chose. Rejected while balancing is paused or the shard is pinned.
+    AutomaticMove(ShardId, ReplicaMove),
+    /// An operator's move, which replaces an automatic one and pins the shard.
+    PinnedMove(ShardId, ReplicaMove),
+    UnpinAll,
 }
 
 /// The change that bootstraps a region's placement.

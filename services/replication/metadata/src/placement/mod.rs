@@ -20,8 +20,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use balancing::BalancingChange;
-pub use command::{BootstrapPlacement, Command, JoinRequest, PlacementChange};
+pub use command::{BalancingChange, BootstrapPlacement, Command, JoinRequest, PlacementChange};
 pub use machine::reply_from_bytes;
 pub use reply::{ChangeOutcome, PlacementError, PlacementErrorCode, Reply};
 pub use rows::{

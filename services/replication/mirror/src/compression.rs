@@ -10,7 +10,7 @@ use meridian_wire::v1;
 use zstd::stream::raw::{DParameter, Decoder, Operation as _};
 use zstd::stream::write::Encoder;
 
-use crate::session::MAX_MESSAGE_BYTES;
+use crate::protocol::MAX_MESSAGE_BYTES;
 
 /// The fastest regular zstd level, because a source compresses the same frames separately for each region.
 const ZSTD_LEVEL: i32 = 1;

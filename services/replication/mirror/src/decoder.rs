@@ -20,7 +20,7 @@ use tonic::{Code, Extensions, Status};
 
 use crate::budget::Reservation;
 use crate::memory::ReceiveBudgets;
-use crate::session::MAX_MESSAGE_BYTES;
+use crate::protocol::MAX_MESSAGE_BYTES;
 
 /// A response and the memory for its frames, or `None` at the end of the connection.
 pub(crate) type ReservedResponse = Result<Option<(v1::LinkResponse, Option<Reservation>)>, Status>;

@@ -10,7 +10,7 @@ use meridian_types::RegionName;
 use parking_lot::Mutex;
 
 use crate::budget::Budget;
-use crate::session::MAX_MESSAGE_BYTES;
+use crate::protocol::MAX_MESSAGE_BYTES;
 use crate::sources::SourceNode;
 
 /// The most that one read of a shard's log returns.

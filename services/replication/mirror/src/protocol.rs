@@ -6,6 +6,9 @@ use meridian_types::{Hlc, Seq};
 
 use crate::status::FaultReason;
 
+/// Maximum size of a link message. It must fit at least one frame, which may be as large as a batch.
+pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
+
 /// The source's committed and applied position in a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SourcePosition {

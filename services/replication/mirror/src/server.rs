@@ -31,9 +31,8 @@ use crate::frames::join_frames;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::history::HistoryLimit;
 use crate::memory::{LinkMemory, MAX_READ_BYTES};
-use crate::protocol::{FetchRejectReason, SourcePosition};
+use crate::protocol::{FetchRejectReason, MAX_MESSAGE_BYTES, SourcePosition};
 use crate::schemas::KnownSchemas;
-use crate::session::MAX_MESSAGE_BYTES;
 use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput};
 
 /// Interval at which the shard positions that have changed are sent to the mirror. At every tenth interval, the

@@ -15,10 +15,8 @@ use v1::link_response::Response as In;
 
 use crate::decoder::{DetachBody, ResponseDecoder};
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
+use crate::protocol::MAX_MESSAGE_BYTES;
 use crate::sources::SourceNode;
-
-/// Maximum size of a link message. It must fit at least one frame, which may be as large as a batch.
-pub(crate) const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 
 /// Opens connections to a node's peer listener, tuned for bulk transfer.
 pub trait Dialer: Send + Sync + 'static {

@@ -4,15 +4,14 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use meridian_types::StreamId;
 use meridian_types::settings::{LogCompaction, TieringPolicy};
-use meridian_types::{StreamId, TenantId};
 use meridian_wire::v1;
 use prost::encoding::{DecodeContext, decode_key, message, skip_field};
 use prost::{DecodeError, Message as _};
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::rows::StreamRow;
-use super::state::Catalog;
 
 /// Field number of `CatalogState.streams`.
 const STREAMS_FIELD_NUMBER: u32 = 9;
@@ -20,7 +19,7 @@ const STREAMS_FIELD_NUMBER: u32 = 9;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StreamTable {
     rows: RedBlackTreeMapSync<StreamId, Arc<StreamRow>>,
-    compacted_or_tiered: RedBlackTreeSetSync<StreamId>,
+    pub(super) compacted_or_tiered: RedBlackTreeSetSync<StreamId>,
 }
 
 impl Deref for StreamTable {
@@ -85,16 +84,4 @@ fn skip_first_field(mut bytes: &[u8]) -> Result<(u32, &[u8]), DecodeError> {
     let (number, wire_type) = decode_key(&mut bytes)?;
     skip_field(wire_type, number, &mut bytes, DecodeContext::default())?;
     Ok((number, bytes))
-}
-
-impl Catalog {
-    /// Iterates in id order over the streams whose settings ask for log compaction or tiered storage. No other stream
-    /// has a [`Catalog::compaction_policy`] or a [`Catalog::tiering_policy`].
-    pub fn compacted_or_tiered_streams(&self) -> impl Iterator<Item = &Arc<StreamRow>> {
-        self.streams.compacted_or_tiered.iter().filter_map(|id| self.streams.get(id))
-    }
-
-    pub fn tenants_with_streams(&self) -> impl Iterator<Item = TenantId> {
-        self.stream_ids_by_name.keys().copied()
-    }
 }

@@ -287,6 +287,16 @@ impl Catalog {
         self.stream_ids_by_name.get(&tenant).map_or(0, |names| names.size())
     }
 
+    /// Iterates in id order over the streams whose settings ask for log compaction or tiered storage. No other stream
+    /// has a [`Catalog::compaction_policy`] or a [`Catalog::tiering_policy`].
+    pub fn compacted_or_tiered_streams(&self) -> impl Iterator<Item = &Arc<StreamRow>> {
+        self.streams.compacted_or_tiered.iter().filter_map(|id| self.streams.get(id))
+    }
+
+    pub fn tenants_with_streams(&self) -> impl Iterator<Item = TenantId> {
+        self.stream_ids_by_name.keys().copied()
+    }
+
     /// Iterates over all streams in id order.
     pub fn streams(&self) -> impl Iterator<Item = &Arc<StreamRow>> {
         self.streams.values()

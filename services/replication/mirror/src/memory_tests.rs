@@ -1,3 +1,5 @@
+//! Tests that links stay within the node's budgets, and that stalled peers do not starve the others.
+
 use std::sync::Arc;
 use std::time::Duration;
 

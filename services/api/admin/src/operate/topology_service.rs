@@ -4,6 +4,7 @@ use meridian_wire::v1::{self, consequence::Kind};
 use tonic::{Request, Response, Status};
 
 use super::add_region::add_region;
+use super::convert_stream::convert_stream;
 use super::failover::{fail_back_region, fail_over_region};
 use super::home_moves::move_home;
 use super::joining::list_regions;
@@ -11,7 +12,6 @@ use super::remove_region::{get_region_removal, remove_region};
 use super::shard_count::set_shard_count;
 use crate::admin::Admin;
 use crate::homes::excluded_commits::{list_excluded_commits, read_excluded_commit};
-use crate::streams::convert::convert_stream;
 
 pub struct TopologyApi(pub Admin);
 

@@ -2,7 +2,6 @@
 //!
 //! This module never touches stored events. Each region drops events according to the catalog.
 
-pub(crate) mod convert;
 pub mod deletions;
 mod disk_forecast;
 pub mod gaps;

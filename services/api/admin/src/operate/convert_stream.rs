@@ -3,11 +3,13 @@
 use futures::future::join_all;
 use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_NODE_CONFIRMATION_TIMEOUT};
 use meridian_metadata::catalog::{Catalog, FeatureLevel, StreamRow, check_home_region, possible_homes};
-use meridian_types::{RegionId, listed};
+use meridian_types::home::ORDER_PARTITION;
+use meridian_types::{Lane, Partition, RegionId, listed};
 use meridian_wire::v1::StreamKind;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
+use super::diverged_mirrors::check_no_divergence;
 use crate::admin::Admin;
 use crate::homes::conversion;
 use crate::homes::probes::is_region_reachable;
@@ -46,6 +48,7 @@ pub(crate) async fn convert_stream(
             return Err(refusal(Reason::CatalogRefused, &stream, problem));
         }
         check_regions_reachable(admin, &catalog, &stream).await?;
+        Box::pin(check_mirrors_agree(admin, &catalog, &stream)).await?;
         Box::pin(conversion::convert_stream(admin, &stream, home, is_ordered)).await?;
         wait_for_nodes(admin).await;
     }
@@ -87,6 +90,16 @@ fn choose_home(catalog: &Catalog, stream: &StreamRow, requested: &str) -> Result
         listed(regions.iter().map(|region| &region.name))
     );
     Err(refusal(Reason::InvalidArgument, stream, &problem))
+}
+
+/// Fails if a mirror has diverged, because its repair would replace converted events.
+async fn check_mirrors_agree(admin: &Admin, catalog: &Catalog, stream: &StreamRow) -> Result<(), ApiError> {
+    let mut lanes = Vec::new();
+    for origin in catalog.origins_of(stream) {
+        let partitions = (0..stream.settings.partitions).map(Partition).chain([ORDER_PARTITION]);
+        lanes.extend(partitions.map(|partition| Lane { stream: stream.id, partition, origin }));
+    }
+    check_no_divergence(admin, &lanes, &format!("convert stream {}", stream.name)).await
 }
 
 /// Fails if a region is down, because publishers would be paused until the conversion times out.

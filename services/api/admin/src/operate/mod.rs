@@ -9,6 +9,7 @@ pub mod address_checks;
 pub mod at_risk;
 mod balance;
 pub(crate) mod cluster_service;
+mod convert_stream;
 pub(crate) mod diverged_mirrors;
 pub mod drain;
 pub mod dry_run_service;

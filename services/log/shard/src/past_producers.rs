@@ -160,8 +160,11 @@ impl ProducerLoad<'_> {
         }
         let mut states: Vec<_> =
             answers.into_iter().filter_map(|answer| Some((answer.origin, answer.state?))).collect();
+        // The frozen segments of a converted stream share a term, and only sequences order a producer's batches in them.
+        let unsorted: Vec<ProducerState> = states.iter().map(|(_, state)| state.clone()).collect();
         states.sort_by_cached_key(|(origin, state)| {
-            (state.epoch, segment_of_last_batch(home, self.lane.partition, *origin, state))
+            let earlier_count = unsorted.iter().filter(|other| has_later_batch(state, other)).count();
+            (state.epoch, term_of_last_batch(home, self.lane.partition, *origin, state), earlier_count)
         });
         // A domain's cut contains every acknowledged batch, so accepting a gap would only lose the batch before it.
         let may_have_unseen_batches =
@@ -183,18 +186,18 @@ fn may_last_cut_lose_events(home: &StreamHome) -> bool {
     segments.next().is_some_and(|cut| cut.kind == SegmentKind::Forced) && segments.any(Segment::is_hole)
 }
 
-/// Returns the index of the segment in whose term a state's last batch was written. Unlike sequences, it never wraps.
-fn segment_of_last_batch(
+/// Returns the term in which a state's last batch was written. Unlike sequences, it never wraps.
+fn term_of_last_batch(
     home: &StreamHome,
     partition: Partition,
     origin: Origin,
     state: &ProducerState,
-) -> Option<usize> {
+) -> Option<u16> {
     let offset = state.batches.last()?.base_offset;
     let spans = home
         .spans(partition)
         .filter(|span| span.origin == origin && !span.is_late && span.lane_start <= offset);
-    spans.map(|span| span.segment_index).max()
+    spans.map(|span| home.segments.get(span.segment_index).map_or(home.term, |segment| segment.term)).max()
 }
 
 /// Looks up a producer's state from before a region restore, searching the newest earlier incarnation first.

@@ -181,6 +181,13 @@ fn conversions_between_kinds_survive_a_crash_after_each_step() {
     next_seed_reaches("700000", &["3 x 1", "11 conversions"], &counters);
 }
 
+/// A producer in `us` has batches in the lanes of `us` and `eu` when the tenant's first move freezes the order.
+#[test]
+fn conversions_keep_the_sequences_of_producers_in_a_failover_domain() {
+    let features = ["4 conversions in eu, first to Ordered", "last to Survival"];
+    next_seed_reaches("710171", &features, &["conversion: to Survival finished"]);
+}
+
 #[test]
 fn conversions_let_a_busy_tenant_survive_a_region() {
     next_seed_reaches(

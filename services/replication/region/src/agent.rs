@@ -229,7 +229,7 @@ impl RegionAgent {
             &self.region.0.config,
         );
         self.region.0.stop_states.add_to_heartbeat(&mut wire_heartbeat);
-        crate::replica_lag::add_to_heartbeat(
+        crate::replica_lag_report::add_to_heartbeat(
             &self.region,
             self.last_heartbeats.values().map(|last| &last.0),
             &mut wire_heartbeat,

@@ -52,6 +52,7 @@ mod refill;
 mod region;
 mod region_restore;
 mod replica_lag;
+mod replica_lag_report;
 mod saved_tails;
 mod schemas;
 mod sealed_logs;

@@ -2,23 +2,17 @@
 //! checks its own replicas, and lists the lagging ones in its heartbeats. No safety property depends on the result.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use meridian_driver::Heartbeat;
 use meridian_types::{NodeId, Seq, ShardId};
 use meridian_wire::v1;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
-use crate::region::Region;
-
-/// A replica lags if it has not applied what its leader reported at the previous check.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive checks that a replica must pass, so that readers do not move back and forth.
 const REQUIRED_PASSES: u8 = 3;
 
 #[derive(Clone, Copy, Default)]
-struct LagCheck {
+pub(crate) struct LagCheck {
     /// The leader's durable seq at the last check, or `None` if no live leader had reported one.
     target_seq: Option<Seq>,
     passes: u8,
@@ -26,28 +20,28 @@ struct LagCheck {
 
 impl LagCheck {
     /// `applied_seq` is `None` if the replica cannot serve reads. One check without a leader passes, as in an election.
-    fn next(self, applied_seq: Option<Seq>, leader_seq: Option<Seq>) -> Self {
+    pub fn next(self, applied_seq: Option<Seq>, leader_seq: Option<Seq>) -> Self {
         let has_leader = self.target_seq.or(leader_seq).is_some();
         let has_passed =
             has_leader && applied_seq.is_some_and(|seq| seq >= self.target_seq.unwrap_or(Seq::ZERO));
         Self { target_seq: leader_seq, passes: if has_passed { self.passes.saturating_add(1) } else { 0 } }
     }
 
-    fn is_lagging(self) -> bool {
+    pub fn is_lagging(self) -> bool {
         self.passes < REQUIRED_PASSES
     }
 }
 
 #[derive(Default)]
-struct LocalChecks {
-    checked_at: Option<Instant>,
-    by_shard: BTreeMap<ShardId, LagCheck>,
+pub(crate) struct LocalChecks {
+    pub checked_at: Option<Instant>,
+    pub by_shard: BTreeMap<ShardId, LagCheck>,
 }
 
 /// The lagging replicas of the region's nodes.
 #[derive(Default)]
 pub(crate) struct ReplicaLag {
-    local: Mutex<LocalChecks>,
+    pub local: Mutex<LocalChecks>,
     /// Omits the nodes that do not check their replicas.
     lagging_by_node: RwLock<BTreeMap<NodeId, BTreeSet<ShardId>>>,
 }
@@ -66,42 +60,6 @@ impl ReplicaLag {
     pub fn keeps_up(&self, node: NodeId, shard: ShardId) -> bool {
         self.lagging_by_node.read().get(&node).is_some_and(|lagging| !lagging.contains(&shard))
     }
-}
-
-/// Lists this node's lagging replicas in its heartbeat. `received` has the last heartbeat of each node.
-pub(crate) fn add_to_heartbeat<'a>(
-    region: &Region,
-    received: impl Iterator<Item = &'a Heartbeat>,
-    heartbeat: &mut v1::NodeHeartbeat,
-) {
-    let (node, placement) = (region.0.identity.node, region.placement());
-    if placement.zones().of(node).is_some()
-        && let Some(host) = region.0.shard_host.get()
-    {
-        let mut local = region.0.replica_lag.local.lock();
-        if local.checked_at.is_none_or(|checked_at| checked_at.elapsed() >= CHECK_INTERVAL) {
-            let mut leader_seqs = BTreeMap::<ShardId, Seq>::new();
-            for report in received.filter(|peer| region.is_live(peer.node)).flat_map(|peer| &peer.led_shards)
-            {
-                let seq = leader_seqs.entry(report.shard).or_default();
-                *seq = report.durable_seq.max(*seq);
-            }
-            let previous = std::mem::take(&mut local.by_shard);
-            for replica in host.all_shards() {
-                let shard = replica.id;
-                if placement.shard(shard).is_some_and(|row| row.is_voter(node) || row.learner == Some(node)) {
-                    let applied_seq = region.serves_reads(shard).then(|| replica.progress().applied_seq);
-                    let check = previous.get(&shard).copied().unwrap_or_default();
-                    local.by_shard.insert(shard, check.next(applied_seq, leader_seqs.get(&shard).copied()));
-                }
-            }
-            local.checked_at = Some(Instant::now());
-        }
-        let lagging = local.by_shard.iter().filter(|(_, check)| check.is_lagging());
-        heartbeat.lagging_shards = lagging.map(|(shard, _)| (*shard).into()).collect();
-        heartbeat.reports_lag = true;
-    }
-    region.0.replica_lag.record_heartbeat(node, heartbeat);
 }
 
 #[cfg(test)]

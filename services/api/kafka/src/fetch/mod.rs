@@ -2,7 +2,7 @@
 
 mod aborted;
 mod collector;
-pub(crate) mod read_replica;
+mod read_replica;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -20,14 +20,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::backend::{Caller, LaneOffsets, QuotaDirection};
 use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionReadState};
-use crate::fetch::read_replica::{RecentRedirects, ReplicaSelector};
+use crate::fetch::read_replica::ReplicaSelector;
 use crate::fetch::request::{FetchOptions, may_misread_empty_batches, to_session_request};
 use crate::fetch_response::{ChunkedFetchResponse, PartitionResponse};
 use crate::fetch_sessions::{
     FetchSessions, PartitionFetchParams, PartitionKey, PartitionResponses, TopicRef,
 };
 use crate::gap_notices::GapNotices;
-use crate::session::Session;
+use crate::session::{RecentRedirects, Session};
 use crate::topic::names::{self, Topic};
 use crate::topic::{find, internal};
 

@@ -1,25 +1,20 @@
 //! Sends a consumer that sets `client.rack` to a replica in that zone (KIP-392), and back to the leader if that replica
 //! falls behind. Any node can serve any partition, so a client that ignores a redirect still gets its events.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kafka_protocol::messages::BrokerId;
 use meridian_types::{Lane, NodeId};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::backend::{Caller, ClusterInfo};
+use crate::session::RecentRedirects;
 use crate::topic::names::Topic;
 use crate::topics::replicas::{PartitionReplicas, broker_id, stored_lane};
 
 /// A client that returns sooner after a redirect is served here: it cannot reach the replica, or needs the leader to
 /// confirm OFFSET_OUT_OF_RANGE. librdkafka also backs off after redirects that are less than a minute apart.
 pub(super) const MIN_REDIRECT_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The time at which each partition was last redirected on a connection.
-#[derive(Default)]
-pub(crate) struct RecentRedirects(Mutex<BTreeMap<Lane, Instant>>);
 
 /// Chooses the replicas for the partitions of one fetch.
 pub(super) struct ReplicaSelector<'a> {

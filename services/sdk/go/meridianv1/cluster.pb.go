@@ -5979,8 +5979,12 @@ type SharedEventScan struct {
 	OpenTransactions map[int64]uint64 `protobuf:"bytes,2,rep,name=open_transactions,json=openTransactions,proto3" json:"open_transactions,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	// Position of the second pass, which publishes their committed events.
 	PublishedOffset uint64 `protobuf:"varint,3,opt,name=published_offset,json=publishedOffset,proto3" json:"published_offset,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Number of the last marker of each tracked producer, or 0 if it has none, by producer ID.
+	LastMarkerNumbers map[int64]int32 `protobuf:"bytes,4,rep,name=last_marker_numbers,json=lastMarkerNumbers,proto3" json:"last_marker_numbers,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Whether the origin committed each transaction that it ended after the divergence, by producer ID.
+	OriginOutcomes map[int64]bool `protobuf:"bytes,5,rep,name=origin_outcomes,json=originOutcomes,proto3" json:"origin_outcomes,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *SharedEventScan) Reset() {
@@ -6032,6 +6036,20 @@ func (x *SharedEventScan) GetPublishedOffset() uint64 {
 		return x.PublishedOffset
 	}
 	return 0
+}
+
+func (x *SharedEventScan) GetLastMarkerNumbers() map[int64]int32 {
+	if x != nil {
+		return x.LastMarkerNumbers
+	}
+	return nil
+}
+
+func (x *SharedEventScan) GetOriginOutcomes() map[int64]bool {
+	if x != nil {
+		return x.OriginOutcomes
+	}
+	return nil
 }
 
 // Request message for `MoveShard`.
@@ -7412,14 +7430,22 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"homeRegion\x12)\n" +
 	"\rcopied_offset\x18\xde\x02 \x01(\x04H\x00R\fcopiedOffset\x88\x01\x01\x12B\n" +
 	"\rshared_events\x18\xdf\x02 \x01(\v2\x1c.meridian.v1.SharedEventScanR\fsharedEventsB\x10\n" +
-	"\x0e_copied_offset\"\x89\x02\n" +
+	"\x0e_copied_offset\"\xd2\x04\n" +
 	"\x0fSharedEventScan\x12%\n" +
 	"\x0escanned_offset\x18\x01 \x01(\x04R\rscannedOffset\x12_\n" +
 	"\x11open_transactions\x18\x02 \x03(\v22.meridian.v1.SharedEventScan.OpenTransactionsEntryR\x10openTransactions\x12)\n" +
-	"\x10published_offset\x18\x03 \x01(\x04R\x0fpublishedOffset\x1aC\n" +
+	"\x10published_offset\x18\x03 \x01(\x04R\x0fpublishedOffset\x12c\n" +
+	"\x13last_marker_numbers\x18\x04 \x03(\v23.meridian.v1.SharedEventScan.LastMarkerNumbersEntryR\x11lastMarkerNumbers\x12Y\n" +
+	"\x0forigin_outcomes\x18\x05 \x03(\v20.meridian.v1.SharedEventScan.OriginOutcomesEntryR\x0eoriginOutcomes\x1aC\n" +
 	"\x15OpenTransactionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x03R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"{\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1aD\n" +
+	"\x16LastMarkerNumbersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x03R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x05R\x05value:\x028\x01\x1aA\n" +
+	"\x13OriginOutcomesEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x03R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\bR\x05value:\x028\x01\"{\n" +
 	"\x10MoveShardRequest\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x12\n" +
@@ -7545,7 +7571,7 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 8)
-var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
+var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 84)
 var file_meridian_v1_cluster_proto_goTypes = []any{
 	(RegionState)(0),                 // 0: meridian.v1.RegionState
 	(Link_State)(0),                  // 1: meridian.v1.Link.State
@@ -7637,13 +7663,15 @@ var file_meridian_v1_cluster_proto_goTypes = []any{
 	(*RestoreRegionRequest)(nil),     // 87: meridian.v1.RestoreRegionRequest
 	(*RestoreRegionResponse)(nil),    // 88: meridian.v1.RestoreRegionResponse
 	nil,                              // 89: meridian.v1.SharedEventScan.OpenTransactionsEntry
-	(*UnreachedAddress)(nil),         // 90: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 91: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 92: meridian.v1.Origin
-	(*StreamRef)(nil),                // 93: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 94: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 95: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 96: meridian.v1.PastShards
+	nil,                              // 90: meridian.v1.SharedEventScan.LastMarkerNumbersEntry
+	nil,                              // 91: meridian.v1.SharedEventScan.OriginOutcomesEntry
+	(*UnreachedAddress)(nil),         // 92: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 93: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 94: meridian.v1.Origin
+	(*StreamRef)(nil),                // 95: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 96: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 97: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 98: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	11,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
@@ -7652,17 +7680,17 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	11,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
 	12,  // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
 	0,   // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	90,  // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	92,  // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
 	15,  // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
 	15,  // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
 	17,  // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
 	1,   // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
 	16,  // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
 	19,  // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	91,  // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	93,  // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
 	2,   // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
 	18,  // 15: meridian.v1.AtRisk.sole_copies:type_name -> meridian.v1.SoleCopies
-	92,  // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	94,  // 16: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
 	22,  // 17: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
 	24,  // 18: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
 	29,  // 19: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
@@ -7688,94 +7716,96 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	35,  // 39: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
 	36,  // 40: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
 	34,  // 41: meridian.v1.NodeCondition.scrub:type_name -> meridian.v1.ScrubStatus
-	93,  // 42: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	95,  // 42: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	40,  // 43: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	94,  // 44: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	93,  // 45: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	95,  // 46: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	96,  // 44: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	95,  // 45: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	97,  // 46: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
 	43,  // 47: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	94,  // 48: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	96,  // 48: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
 	44,  // 49: meridian.v1.KeptLane.tiered:type_name -> meridian.v1.TieredRange
-	93,  // 50: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	91,  // 51: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	95,  // 50: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	93,  // 51: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
 	49,  // 52: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	94,  // 53: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	93,  // 54: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	94,  // 55: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	94,  // 56: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	93,  // 57: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	96,  // 53: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	95,  // 54: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	96,  // 55: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	96,  // 56: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	95,  // 57: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
 	52,  // 58: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
 	55,  // 59: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
 	51,  // 60: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
 	58,  // 61: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	92,  // 62: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	94,  // 62: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
 	5,   // 63: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
 	67,  // 64: meridian.v1.RestoreShardsResponse.shards:type_name -> meridian.v1.RestoredShard
-	92,  // 65: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
+	94,  // 65: meridian.v1.RestoredShard.origin:type_name -> meridian.v1.Origin
 	70,  // 66: meridian.v1.RepairMirrorsRequest.shards:type_name -> meridian.v1.MirrorRepair
 	70,  // 67: meridian.v1.RepairMirrorsResponse.shards:type_name -> meridian.v1.MirrorRepair
-	92,  // 68: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
+	94,  // 68: meridian.v1.MirrorRepair.origin:type_name -> meridian.v1.Origin
 	72,  // 69: meridian.v1.MirrorRepair.copies:type_name -> meridian.v1.DivergedCopy
 	6,   // 70: meridian.v1.MirrorRepair.phase:type_name -> meridian.v1.MirrorRepair.Phase
 	73,  // 71: meridian.v1.MirrorRepair.lanes:type_name -> meridian.v1.RepairedLane
 	71,  // 72: meridian.v1.MirrorRepair.published_end:type_name -> meridian.v1.FrameIdentity
-	94,  // 73: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
+	96,  // 73: meridian.v1.RepairedLane.lane:type_name -> meridian.v1.Lane
 	74,  // 74: meridian.v1.RepairedLane.shared_events:type_name -> meridian.v1.SharedEventScan
 	89,  // 75: meridian.v1.SharedEventScan.open_transactions:type_name -> meridian.v1.SharedEventScan.OpenTransactionsEntry
-	92,  // 76: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	7,   // 77: meridian.v1.GetBalanceResponse.state:type_name -> meridian.v1.GetBalanceResponse.State
-	81,  // 78: meridian.v1.GetBalanceResponse.nodes:type_name -> meridian.v1.NodeLoad
-	82,  // 79: meridian.v1.GetBalanceResponse.moves:type_name -> meridian.v1.BalanceMove
-	96,  // 80: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	8,   // 81: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	13,  // 82: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	20,  // 83: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	31,  // 84: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	38,  // 85: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	41,  // 86: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	47,  // 87: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	45,  // 88: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	50,  // 89: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	53,  // 90: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	56,  // 91: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	59,  // 92: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	61,  // 93: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	63,  // 94: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	75,  // 95: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	77,  // 96: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	79,  // 97: meridian.v1.ClusterService.GetBalance:input_type -> meridian.v1.GetBalanceRequest
-	83,  // 98: meridian.v1.ClusterService.UpdateBalance:input_type -> meridian.v1.UpdateBalanceRequest
-	87,  // 99: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	65,  // 100: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
-	68,  // 101: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
-	85,  // 102: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
-	9,   // 103: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	14,  // 104: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	21,  // 105: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	32,  // 106: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	39,  // 107: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	42,  // 108: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	48,  // 109: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	46,  // 110: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	51,  // 111: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	54,  // 112: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	57,  // 113: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	60,  // 114: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	62,  // 115: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	64,  // 116: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	76,  // 117: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	78,  // 118: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	80,  // 119: meridian.v1.ClusterService.GetBalance:output_type -> meridian.v1.GetBalanceResponse
-	84,  // 120: meridian.v1.ClusterService.UpdateBalance:output_type -> meridian.v1.UpdateBalanceResponse
-	88,  // 121: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	66,  // 122: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
-	69,  // 123: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
-	86,  // 124: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
-	103, // [103:125] is the sub-list for method output_type
-	81,  // [81:103] is the sub-list for method input_type
-	81,  // [81:81] is the sub-list for extension type_name
-	81,  // [81:81] is the sub-list for extension extendee
-	0,   // [0:81] is the sub-list for field type_name
+	90,  // 76: meridian.v1.SharedEventScan.last_marker_numbers:type_name -> meridian.v1.SharedEventScan.LastMarkerNumbersEntry
+	91,  // 77: meridian.v1.SharedEventScan.origin_outcomes:type_name -> meridian.v1.SharedEventScan.OriginOutcomesEntry
+	94,  // 78: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	7,   // 79: meridian.v1.GetBalanceResponse.state:type_name -> meridian.v1.GetBalanceResponse.State
+	81,  // 80: meridian.v1.GetBalanceResponse.nodes:type_name -> meridian.v1.NodeLoad
+	82,  // 81: meridian.v1.GetBalanceResponse.moves:type_name -> meridian.v1.BalanceMove
+	98,  // 82: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	8,   // 83: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	13,  // 84: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	20,  // 85: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	31,  // 86: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	38,  // 87: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	41,  // 88: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	47,  // 89: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	45,  // 90: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	50,  // 91: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	53,  // 92: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	56,  // 93: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	59,  // 94: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	61,  // 95: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	63,  // 96: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	75,  // 97: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	77,  // 98: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	79,  // 99: meridian.v1.ClusterService.GetBalance:input_type -> meridian.v1.GetBalanceRequest
+	83,  // 100: meridian.v1.ClusterService.UpdateBalance:input_type -> meridian.v1.UpdateBalanceRequest
+	87,  // 101: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	65,  // 102: meridian.v1.ClusterService.RestoreShards:input_type -> meridian.v1.RestoreShardsRequest
+	68,  // 103: meridian.v1.ClusterService.RepairMirrors:input_type -> meridian.v1.RepairMirrorsRequest
+	85,  // 104: meridian.v1.ClusterService.FinalizeUpgrade:input_type -> meridian.v1.FinalizeUpgradeRequest
+	9,   // 105: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	14,  // 106: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	21,  // 107: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	32,  // 108: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	39,  // 109: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	42,  // 110: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	48,  // 111: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	46,  // 112: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	51,  // 113: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	54,  // 114: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	57,  // 115: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	60,  // 116: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	62,  // 117: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	64,  // 118: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	76,  // 119: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	78,  // 120: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	80,  // 121: meridian.v1.ClusterService.GetBalance:output_type -> meridian.v1.GetBalanceResponse
+	84,  // 122: meridian.v1.ClusterService.UpdateBalance:output_type -> meridian.v1.UpdateBalanceResponse
+	88,  // 123: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	66,  // 124: meridian.v1.ClusterService.RestoreShards:output_type -> meridian.v1.RestoreShardsResponse
+	69,  // 125: meridian.v1.ClusterService.RepairMirrors:output_type -> meridian.v1.RepairMirrorsResponse
+	86,  // 126: meridian.v1.ClusterService.FinalizeUpgrade:output_type -> meridian.v1.FinalizeUpgradeResponse
+	105, // [105:127] is the sub-list for method output_type
+	83,  // [83:105] is the sub-list for method input_type
+	83,  // [83:83] is the sub-list for extension type_name
+	83,  // [83:83] is the sub-list for extension extendee
+	0,   // [0:83] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -7817,7 +7847,7 @@ func file_meridian_v1_cluster_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
 			NumEnums:      8,
-			NumMessages:   82,
+			NumMessages:   84,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,8 +31,10 @@ class Record(NamedTuple):
     late_from: str | None = None
 
 
-def wait_until(condition: Callable[[], object], description: str | Callable[[], str]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
+def wait_until(
+    condition: Callable[[], object], description: str | Callable[[], str], timeout_seconds: float = TIMEOUT_SECONDS
+) -> None:
+    deadline = time.monotonic() + timeout_seconds
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting for {description() if callable(description) else description}")

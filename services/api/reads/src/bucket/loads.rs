@@ -188,7 +188,9 @@ impl SharedLoads {
     /// or `None` if there is no room.
     pub fn prefetch<T: Send + Sync + 'static>(&self, source: Source, request: Request<T>) -> Option<Offset> {
         let existing_end = self.table.lock().find(source, request.offsets.start).map(|(end, _)| end);
-        existing_end.or_else(|| self.start(source, request, Usage::Consumed))
+        // Only a reader may exceed the limit: an unread result would block all other loads while it is protected.
+        let fits = request.bytes.max(MIN_LOAD_BYTES) <= self.max_bytes;
+        existing_end.or_else(|| fits.then(|| self.start(source, request, Usage::Consumed))?)
     }
 
     fn start<T: Send + Sync + 'static>(
@@ -297,6 +299,14 @@ mod tests {
         loads.mark_consumed(source(), Offset(10));
         assert_eq!(loads.prefetch(source(), request(20, LATENCY)), Some(Offset(30)));
         assert_eq!(get(&loads, 25, LATENCY).await, Ok(20));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn prefetch_does_not_delay_readers_without_a_cache() {
+        let (loads, start) = (SharedLoads::new(0), Instant::now());
+        assert_eq!(loads.prefetch(source(), request(20, LATENCY)), None);
+        assert_eq!(get(&loads, 0, LATENCY).await, Ok(0));
+        assert!(start.elapsed() < 2 * LATENCY);
     }
 
     #[tokio::test(start_paused = true)]

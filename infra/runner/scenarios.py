@@ -222,7 +222,6 @@ ROTATION = [
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),
     kafka_clients("compaction", "services/api/compaction/*", "services/api/reads/*"),
-    kafka_clients("zones", "services/api/reads/*", "services/replication/region/src/*"),
     kafka_clients("failover", *FAILOVER_FILES),
     replace(kafka_clients("drill", *FAILOVER_FILES, *DRILL_FILES), random_seed=True),
     end_to_end("demo", 'infra/demo.sh "$MERIDIAN_BIN"', "infra/demo.sh", SHELL_LAUNCHER, *FAILOVER_FILES, *COMMAND),
@@ -249,6 +248,7 @@ ON_DEMAND = [
     # Nine unoptimised nodes saturate two cores, and readers then miss their deadline.
     model("ordered-3"),
     kafka_clients("changelog", "services/api/compaction/*", "services/api/tiering/*", "services/api/reads/*"),
+    kafka_clients("zones", "services/api/reads/*", "services/replication/region/src/*"),
     kafka_clients("connect", "services/tools/import/*"),
     *map(tiering, ["capacity", "combinations", "faults", "healing", "lifecycle", "ordered", "recovery"]),
     simulation("mutants"),

@@ -158,9 +158,9 @@ pub fn damaged_batch_error(lane: Lane, offset: Offset, error: &BatchError) -> Ap
 /// Consecutive batches of a lane, the lane's end offset, and the memory permit for the batches.
 pub type LaneRead = (Vec<LaneBatch>, Offset, BytePermit);
 
-/// Acquires a memory permit for `limit_bytes`, and then calls `read_batches`. If the result is larger than the permit,
-/// drops both and reads again with a large enough permit, because holding one permit while waiting for more could
-/// deadlock. No permit is held while the read waits for a bucket.
+/// Acquires a memory permit for `limit_bytes`, and then calls `read_batches`. If the result is larger than the permit
+/// and the rest is not free, drops both and reads again with a large enough permit, because holding one permit while
+/// waiting for more could deadlock. No permit is held while the read waits for a bucket.
 pub async fn read_with_permit<E, F>(
     budget: &ByteBudget,
     limit_bytes: usize,
@@ -182,6 +182,12 @@ where
             }
         };
         let read_bytes: u64 = batches.iter().map(|batch| batch.batch.len() as u64).sum();
+        // A second read may wait for the bucket, which makes a peer repeat its call with the same small limit.
+        if read_bytes > permit.bytes()
+            && let Some(extra_permit) = budget.try_acquire(read_bytes - permit.bytes())
+        {
+            permit.merge(extra_permit);
+        }
         if read_bytes <= permit.bytes() || needed_bytes >= budget.capacity_bytes() {
             // Release the unused part of the permit.
             return Ok((batches, end, permit.split(read_bytes)));
@@ -208,6 +214,18 @@ mod tests {
         assert!(futures::poll!(waiting.as_mut()).is_pending());
         assert_eq!(budget.used_bytes(), 0);
         assert!(unless_waiting_for_bucket(pin!(read_with_permit(&budget, 100, read))).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn oversized_result_is_read_once_if_memory_is_free() {
+        let (budget, read_count) = (ByteBudget::new(100), std::cell::Cell::new(0));
+        let read = || {
+            read_count.set(read_count.get() + 1);
+            let batch = LaneBatch { batch: vec![0u8; 60].into(), ..LaneBatch::gap_before(Offset::ZERO) };
+            std::future::ready(Ok::<_, ()>((vec![batch], Offset(1))))
+        };
+        let (.., permit) = read_with_permit(&budget, 1, read).await.unwrap();
+        assert_eq!((read_count.get(), permit.bytes()), (1, 60));
     }
 
     #[test]

@@ -166,7 +166,7 @@ fn zones_are_repaired_and_their_loss_is_survived() {
 fn balancing_settles_after_crashes() {
     next_seed_reaches(
         "120000",
-        &["balancing", "1 x 4", "PowerLoss"],
+        &["balancing, Events", "1 x 4", "PowerLoss"],
         &["balancing: faults began during moves", "balancing: region settled"],
     );
 }
@@ -179,6 +179,13 @@ fn conversions_between_kinds_survive_a_crash_after_each_step() {
     let mut counters: Vec<&str> = crashes.iter().flatten().map(String::as_str).collect();
     counters.extend(["conversion: Kafka offsets checked", "conversion: refused during a transaction"]);
     next_seed_reaches("700000", &["3 x 1", "11 conversions"], &counters);
+}
+
+/// A producer in `us` has batches in the lanes of `us` and `eu` when the tenant's first move freezes the order.
+#[test]
+fn conversions_keep_the_sequences_of_producers_in_a_failover_domain() {
+    let features = ["4 conversions in eu, first to Ordered", "last to Survival"];
+    next_seed_reaches("710171", &features, &["conversion: to Survival finished"]);
 }
 
 #[test]

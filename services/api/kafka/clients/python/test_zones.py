@@ -20,10 +20,11 @@ from confluent_kafka.admin import AdminClient
 from applications import LIBRARIES, Application
 from libraries import nodes
 from programs import Programs
-from regions import meridian, numbered, send, wait_until
+from regions import TIMEOUT_SECONDS, meridian, numbered, send, wait_until
 
 PARTITIONS = 8
 ZONE_NODE = 1
+REDIRECT_INTERVAL_SECONDS = 60
 
 
 def us_nodes() -> list[dict[str, Any]]:
@@ -40,21 +41,15 @@ def counter(node: dict[str, Any], name: str) -> int:
 
 
 class Consumers:
-    """One consumer of each library in zone b of us, and a producer."""
+    """One consumer of each library in zone b of us, and a producer. A group could repeat events after a rebalance."""
 
     def __init__(self, programs: Programs, stream: str, flags: str = "", origin: str = "us") -> None:
         meridian(f"stream create {stream} --partitions {PARTITIONS} {flags}", "us")
         topic = stream if flags or origin == "us" else f"{origin}.{stream}"
         self.stream, self.rounds = stream, 0
         self.producer = Producer({"bootstrap.servers": nodes(origin), "enable.idempotence": True})
-        self.applications = [Application(programs, library, "consume", "us", topic) for library in LIBRARIES]
-
-        # Most of the libraries start at the end.
-        def have_started() -> bool:
-            self.publish()
-            return all(len({each.partition for each in app.records()}) == PARTITIONS for app in self.applications)
-
-        wait_until(have_started, "every consumer to read every partition")
+        self.applications = [Application(programs, library, "assign", "us", topic) for library in LIBRARIES]
+        self.round_trip()
 
     def publish(self) -> list[str]:
         self.rounds += 1
@@ -73,18 +68,18 @@ class Consumers:
         self.round_trip()
         return [counter(node, name) - start for node, start in zip(us_nodes(), before)]
 
-    def wait_until_in_zone(self) -> None:
+    def wait_until_in_zone(self, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
         def is_in_zone() -> bool:
             delivered = self.increases("delivered_events")
             return sum(delivered) == delivered[ZONE_NODE]
 
-        wait_until(is_in_zone, lambda: f"reads in zone b only: {self.increases('delivered_events')}")
+        wait_until(is_in_zone, lambda: f"reads in zone b only: {self.increases('delivered_events')}", timeout_seconds)
 
     def check_offsets(self) -> None:
         for application in self.applications:
             for partition in range(PARTITIONS):
                 offsets = [record.offset for record in application.records() if record.partition == partition]
-                assert offsets == list(range(offsets[0], self.rounds)), f"{application.name}, partition {partition}"
+                assert offsets == list(range(self.rounds)), f"{application.name}, partition {partition}"
 
 
 @pytest.fixture(autouse=True)
@@ -97,9 +92,12 @@ def test_racks_are_zones() -> None:
     wait_until(lambda: [node.rack for node in admin.describe_cluster().result().nodes] == list("abca"), "the racks")
 
 
-@pytest.mark.parametrize(("stream", "flags"), [("mirrored", ""), ("home", "--home eu"), ("ordered", "--order global")])
-def test_reads_events_of_another_region_in_the_zone(java: Programs, stream: str, flags: str) -> None:
-    consumers = Consumers(java, stream, flags, origin="eu")
+@pytest.mark.parametrize(
+    ("stream", "flags", "origin"),
+    [("mirrored", "", "eu"), ("home", "--home eu", "eu"), ("ordered", "--order global --regions us", "us")],
+)
+def test_reads_each_kind_of_topic_in_the_zone(java: Programs, stream: str, flags: str, origin: str) -> None:
+    consumers = Consumers(java, stream, flags, origin)
     consumers.wait_until_in_zone()
     consumers.check_offsets()
 
@@ -118,7 +116,8 @@ def test_leaves_a_killed_or_draining_replica(java: Programs) -> None:
 
     os.kill(killed := us_nodes()[ZONE_NODE]["pid"], signal.SIGKILL)
     wait_until(is_ready, "the restarted node to serve consumers")
-    consumers.wait_until_in_zone()
+    # librdkafka has dropped the killed broker. The first redirect only makes it refresh its metadata.
+    consumers.wait_until_in_zone(TIMEOUT_SECONDS + REDIRECT_INTERVAL_SECONDS)
 
     meridian(f"node drain {us_nodes()[ZONE_NODE]['id']} --yes", "us")
     wait_until(lambda: consumers.increases("delivered_events")[ZONE_NODE] == 0, "consumers to leave the draining node")

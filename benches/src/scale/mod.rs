@@ -1,6 +1,7 @@
 //! Measures how a cluster copes with more nodes and with very many streams.
 
 mod balance;
+mod moves;
 mod streams;
 
 use std::path::PathBuf;
@@ -21,7 +22,7 @@ use crate::plan::SecurityMode;
 use crate::site::RegionSite;
 pub use streams::publish_to_idle_streams;
 
-const BENCHMARK_NAMES: &[&str] = &["balance", "streams"];
+const BENCHMARK_NAMES: &[&str] = &["balance", "move", "restricted", "streams"];
 const STREAM: &str = "measured";
 const EVENT_BYTES: usize = 4096;
 const EVENTS_PER_SECOND: f64 = 1_000.0;
@@ -34,6 +35,8 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
         let (bench, scale) = (figures.bench_runner(), figures.scale);
         let new_figures = match name {
             "balance" => Box::pin(balance::measure(&bench, scale)).await?,
+            "move" => Box::pin(moves::measure_pause(&bench, scale)).await?,
+            "restricted" => Box::pin(moves::measure_restricted(&bench, scale)).await?,
             _ => Box::pin(streams::measure(&bench, scale)).await?,
         };
         figures.add(new_figures);

@@ -15,6 +15,7 @@ use meridian_types::{Lane, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, sleep};
 
+use super::balance::balance_status;
 use crate::admin::Admin;
 use plan::{StreamLoad, choose_move, is_overloaded, room_for_copy};
 
@@ -67,7 +68,7 @@ async fn relieve_busiest_shard(admin: &Admin) -> Result<(), ApiError> {
         // Overlapping transactions could keep the move from ever switching.
         load.is_movable &= !bytes.has_transactions;
     }
-    if let Some((stream, shard_count)) = choose_move(&streams, room_for_copy(&admin.balance_status())) {
+    if let Some((stream, shard_count)) = choose_move(&streams, room_for_copy(&balance_status(admin))) {
         let plan = v1::CatalogPlanMove { set: None, shard_count: shard_count.into() };
         admin
             .gateway()
@@ -82,7 +83,7 @@ async fn stays_overloaded(admin: &Admin) -> bool {
     for _ in 0..CHECKS_PER_PHASE {
         sleep(CHECK_INTERVAL).await;
         let is_any_stream_moving = admin.catalog().state().moves().iter().next().is_some();
-        if is_any_stream_moving || !is_overloaded(&admin.balance_status(), admin.local_node().node) {
+        if is_any_stream_moving || !is_overloaded(&balance_status(admin), admin.local_node().node) {
             return false;
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use meridian_mirror::{join_frames, split_frames};
 use meridian_storage::{Frame, SavedTail, SavedTailStore};
-use meridian_types::{NodeId, ShardId};
+use meridian_types::{NodeId, ShardId, StreamId};
 use meridian_wire::v1;
 use tonic::Status;
 
@@ -25,6 +25,22 @@ impl Region {
     /// Call this once the node has saved its tails.
     pub fn set_saved_tails(&self, store: SavedTailStore) {
         let _ = self.0.saved_tails.set(store);
+    }
+
+    /// Returns a file in which a mirror's rewind has saved events of `stream`. If there is none, its deletion is durable.
+    ///
+    /// # Errors
+    /// The node is starting, or its disk has failed.
+    pub async fn find_rewound_events_file(&self, stream: StreamId) -> io::Result<Option<String>> {
+        let store =
+            self.0.saved_tails.get().cloned().ok_or_else(|| io::Error::other("this node is starting"))?;
+        let prefixes = ["discarded", "withheld"].map(|kind| format!("{kind}-{}-", stream.0));
+        let find = move || -> io::Result<Option<String>> {
+            let names = store.0.list()?;
+            store.0.sync_dir()?;
+            Ok(names.into_iter().find(|name| prefixes.iter().any(|prefix| name.starts_with(prefix.as_str()))))
+        };
+        tokio::task::spawn_blocking(find).await?
     }
 
     /// Deletes the `settled` tails and those of erased shards, and returns this node's other tails.

@@ -54,6 +54,15 @@ async fn confirm_due_cleanups(admin: &Admin, purges: bool) -> Result<(), Box<dyn
         if let Some(tail) = tails.iter().find(|tail| shards.contains(&tail.shard)) {
             return Err(format!("the file volume/{} has not been recovered yet", tail.file_name()).into());
         }
+        let region = u32::from(admin.shard_host().local_origin().region.0);
+        for cleanup in &due {
+            if cleanup.excluded_regions.contains(&region)
+                && let Some(file) =
+                    admin.region().find_rewound_events_file(StreamId(cleanup.stream_id)).await?
+            {
+                return Err(format!("the file volume/{file} has not been deleted yet").into());
+            }
+        }
         let streams = due.iter().map(|cleanup| StreamId(cleanup.stream_id)).collect();
         if let Some(file) = admin.shard_host().purge_discarded_copies(streams).await? {
             tracing::error!(

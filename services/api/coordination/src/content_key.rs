@@ -40,6 +40,11 @@ impl ContentKeyId {
         ciphertext.first_chunk::<KEY_ID_BYTES>().copied().map(Self)
     }
 
+    /// The row key from before stream moves, when no other stream had keys in the same shards.
+    pub fn legacy_row_key(self) -> Vec<u8> {
+        [&CONTENT_KEY_ROW_PREFIX[..], &self.0[..]].concat()
+    }
+
     pub fn row_key(self, stream: StreamId) -> Vec<u8> {
         [&content_key_prefix(stream)[..], &self.0[..]].concat()
     }
@@ -66,6 +71,11 @@ impl ContentKey {
     pub fn from_row_value(value: &[u8]) -> Option<Self> {
         let (id, secret) = value.split_first_chunk::<KEY_ID_BYTES>()?;
         Some(Self::new(*id, secret.try_into().ok()?))
+    }
+
+    /// Returns `None` unless the row has a [`ContentKeyId::legacy_row_key`].
+    pub fn from_legacy_row(row: &StateRow) -> Option<Self> {
+        Self::from_row_value(&row.value).filter(|key| row.key[..] == key.id.legacy_row_key()[..])
     }
 
     pub fn to_row(&self, stream: StreamId) -> StateRow {
@@ -184,6 +194,10 @@ mod tests {
         assert_eq!(row.key[..], [8, 0, 0, 0, 0, 0, 0, 0, 5, 1, 1, 1, 1, 1, 1, 1, 1]);
         assert_eq!(row.value.to_vec(), [vec![1_u8; 8], vec![2; 32]].concat());
         let key = ContentKey::from_row_value(&row.value).unwrap();
+        let legacy = StateRow { key: vec![8_u8, 1, 1, 1, 1, 1, 1, 1, 1].into(), value: row.value.clone() };
+        assert!(
+            ContentKey::from_legacy_row(&legacy).is_some() && ContentKey::from_legacy_row(&row).is_none()
+        );
 
         let mut note = "secret".to_owned();
         key.encrypt_note(&mut note);

@@ -203,9 +203,25 @@ async fn find_key(
     stream: &StreamRow,
     id: ContentKeyId,
 ) -> Result<KeyLookup, ApiError> {
+    let current = Box::pin(find_key_row(manager, stream, id.row_key(stream.id))).await;
+    // A move gives the keys that it copies their current row keys.
+    if stream.generation() > 0 || matches!(current, Ok(KeyLookup::Local(_) | KeyLookup::Remote(_))) {
+        return current;
+    }
+    match Box::pin(find_key_row(manager, stream, id.legacy_row_key())).await? {
+        KeyLookup::Lost => current,
+        KeyLookup::Unreachable => current.map(|_| KeyLookup::Unreachable),
+        found => Ok(found),
+    }
+}
+
+async fn find_key_row(
+    manager: &GroupManager,
+    stream: &StreamRow,
+    row_key: Vec<u8>,
+) -> Result<KeyLookup, ApiError> {
     manager.check_stores_stream(stream)?;
-    let (reads, shards, query) =
-        (manager.reads(), key_shards(manager, stream), key_query(id.row_key(stream.id)));
+    let (reads, shards, query) = (manager.reads(), key_shards(manager, stream), key_query(row_key.clone()));
     if let Some(key) = first_key(Box::pin(reads.read_rows(shards.clone(), &query)).await?) {
         return Ok(KeyLookup::Local(key));
     }
@@ -215,7 +231,7 @@ async fn find_key(
     unread_shards.retain(|shard| !manager.region().readable_replicas(*shard).replica_set_members.is_empty());
     let leaders = Box::pin(log_ends_in(reads, local, &unread_shards, SURVEY_TIMEOUT)).await.leaders;
     for (shard, leader) in leaders {
-        let Ok(rows) = Box::pin(scan_rows_on(reads, leader, shard, id.row_key(stream.id))).await else {
+        let Ok(rows) = Box::pin(scan_rows_on(reads, leader, shard, row_key.clone())).await else {
             continue;
         };
         if let Some(key) = first_key(vec![(shard, rows)]) {

@@ -37,7 +37,7 @@ pub(crate) use crate::publish::errors::publish_error_to_api;
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
 use crate::publish::route::{
-    HomeRoute, expired_lease_message, explain_missing_leader, follow_move, has_lease_expired, home_route,
+    HomeRoute, expired_lease_message, explain_missing_leader, has_lease_expired, home_route,
     transaction_outside_home_error,
 };
 use crate::publish::sent_batch::{SentBatchInfo, has_transactional_events};
@@ -140,6 +140,19 @@ pub struct ValidatedBatch {
     pub is_from_client: bool,
     /// Whether the batch goes to whichever region is its stream's home when it is queued.
     pub routes_to_current_home: bool,
+}
+
+/// Updates the shard of a batch whose stream may have moved since the batch was validated.
+///
+/// # Errors
+/// PLACEMENT_REFUSED if the stream has left this region.
+fn follow_move(gateway: &Gateway, batch: &mut ValidatedBatch) -> Result<(), ApiError> {
+    let (catalog, request) = (gateway.catalog().state(), &batch.publish_request);
+    if let Some(row) = catalog.stream(request.stream).filter(|row| row.generation() > 0) {
+        gateway.check_stores_stream(row)?;
+        batch.shard = gateway.shard_host().local_shard_id(row.id, request.partition, row.shard_set_shards);
+    }
+    Ok(())
 }
 
 impl ValidatedBatch {

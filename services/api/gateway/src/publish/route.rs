@@ -8,7 +8,6 @@ use meridian_types::{RegionId, StreamId};
 use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::Gateway;
-use crate::publish::batch::ValidatedBatch;
 
 /// The destination of a stream's next batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,19 +39,6 @@ pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
         None if catalog.homes().pending_conversion(stream).is_some() => HomeRoute::PausedForMove,
         _ => HomeRoute::Local,
     }
-}
-
-/// Updates the shard of a batch whose stream may have moved since the batch was validated.
-///
-/// # Errors
-/// PLACEMENT_REFUSED if the stream has left this region.
-pub(crate) fn follow_move(gateway: &Gateway, batch: &mut ValidatedBatch) -> Result<(), ApiError> {
-    let (catalog, request) = (gateway.catalog().state(), &batch.publish_request);
-    if let Some(row) = catalog.stream(request.stream).filter(|row| row.generation() > 0) {
-        gateway.check_stores_stream(row)?;
-        batch.shard = gateway.shard_host().local_shard_id(row.id, request.partition, row.shard_set_shards);
-    }
-    Ok(())
 }
 
 pub(crate) fn has_lease_expired(gateway: &Gateway, stream: StreamId, home: &StreamHome) -> bool {

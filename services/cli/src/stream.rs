@@ -3,8 +3,9 @@
 mod compaction_row;
 mod convert;
 mod fill;
+mod move_row;
 mod row;
-pub mod shard_move;
+mod shard_move;
 mod tiering_row;
 
 use std::time::Duration;

@@ -1,16 +1,11 @@
-//! Command-line support for home streams and ordered streams. Implements `stream move --to`, and the home options
-//! and output of the other `stream` commands.
+//! The options and the output of the `stream` commands for home streams and ordered streams.
 
 use clap::{ArgGroup, Args, ValueEnum};
 use meridian_sdk::v1::home_segment::Kind;
 use meridian_sdk::v1::{HomeSegment, HomeSettings, Stream};
-use meridian_terminal::change::Confirm;
-use meridian_terminal::exit::CommandFailure;
-use meridian_terminal::{human, suggest, timestamp};
+use meridian_terminal::{human, timestamp};
 use meridian_types::RegionName;
 use serde::Serialize;
-
-use crate::stream::shard_move::MoveStreamArgs;
 
 /// The values of `--order`.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -46,27 +41,6 @@ impl StreamHomeArgs {
             global_order,
         })
     }
-}
-
-/// Moves a stream's home, and returns the stream.
-pub async fn move_home(args: &MoveStreamArgs, to: &str) -> Result<Stream, CommandFailure> {
-    let name = &args.stream;
-    let admin = args.connection.preferred_region_client(to, args.timeout)?.admin();
-    let question =
-        format!("force the home of stream {name} to region {to}, which may lack its latest events?");
-    let confirm = if args.force { Confirm::UnlessHarmless(question) } else { Confirm::IfHarmful };
-    let response = args
-        .change
-        .run(&admin, confirm, async |admin| {
-            suggest::with_stream_suggestions(admin, name, admin.move_home(name, to, args.force).await).await
-        })
-        .await?;
-    match (args.change.json, response.changed) {
-        (true, _) => {}
-        (false, true) => eprintln!("moved the home of stream {name} to region {to}"),
-        (false, false) => eprintln!("the home of stream {name} is already region {to}"),
-    }
-    Ok(response.stream.unwrap_or_default())
 }
 
 /// A stream's home as shown in text and JSON output.

@@ -4,13 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::catalog::{Catalog, MovePhase, StreamRow, TenantRow, is_placed_as_configured};
+use meridian_metadata::catalog::{
+    Catalog, MovePhase, ShardSetMembership, StreamRow, TenantRow, is_placed_as_configured,
+};
+use meridian_reads::residency::first_shard_in_range;
 use meridian_types::{RegionId, ShardRange, StreamId, TenantId, listed};
 use meridian_wire::v1;
 use meridian_wire::v1::stream_move::State as MoveState;
 use meridian_wire::v1::stream_region::State;
-
-use crate::stream_message::regions_to_wire;
 
 pub(crate) fn shards_to_wire(shards: ShardRange) -> v1::ShardRange {
     v1::ShardRange { first: shards.first.into(), count: shards.count.into() }
@@ -66,6 +67,16 @@ fn misplaced_streams(catalog: &Catalog, tenant: TenantId) -> impl Iterator<Item 
         .map(|row| &**row)
 }
 
+/// Whether a region still erases a deleted stream that may be the tenant's. A cleanup can outlast the record of its owner.
+fn may_erase_deleted_stream(catalog: &Catalog, tenant: TenantId, region: RegionId) -> bool {
+    catalog.moves().cleanups().any(|cleanup| {
+        let id = StreamId(cleanup.stream_id);
+        cleanup.excluded_regions.contains(&region.0.into())
+            && catalog.stream(id).is_none()
+            && !catalog.stream_deletions().any(|row| row.stream.id == id && row.stream.tenant != tenant)
+    })
+}
+
 /// Like [`stream_regions`], for a tenant's state and all its streams.
 pub(crate) fn tenant_regions(catalog: &Catalog, tenant: &TenantRow) -> Vec<v1::StreamRegion> {
     if let Some(pending) = catalog.tenant_move(tenant.id).filter(|pending| !pending.regions.is_empty()) {
@@ -76,7 +87,10 @@ pub(crate) fn tenant_regions(catalog: &Catalog, tenant: &TenantRow) -> Vec<v1::S
         return regions.collect();
     }
     with_remaining_copies(catalog, regions_to_wire(catalog, tenant.shard_set_shards), |region| {
-        misplaced_streams(catalog, tenant.id).filter_map(|row| state_of_copy(catalog, row, region)).min()
+        misplaced_streams(catalog, tenant.id)
+            .filter_map(|row| state_of_copy(catalog, row, region))
+            .chain(may_erase_deleted_stream(catalog, tenant.id, region).then_some(State::Erasing))
+            .min()
     })
 }
 
@@ -131,6 +145,26 @@ fn with_remaining_copies(
             state: state.into(),
             ..row.unwrap_or_default()
         })
+    });
+    regions.collect()
+}
+
+/// Lists the regions that store a stream's or tenant's shards, with the state of each. Empty if the shards are not
+/// restricted to certain regions.
+fn regions_to_wire(catalog: &Catalog, shards: Option<ShardRange>) -> Vec<v1::StreamRegion> {
+    let set = catalog.shard_set(first_shard_in_range(shards));
+    let Some((set, members)) = set.and_then(|set| Some((set, set.regions.as_ref()?))) else {
+        return Vec::new();
+    };
+    // Clients read a list without an active region as "all regions", so a set that has lost its last one still lists it.
+    let is_active = |id: RegionId| members.get(&id) == Some(&ShardSetMembership::Active);
+    let is_lost = !catalog.event_storing_regions().any(|row| is_active(row.id));
+    let listed_regions = catalog.regions().filter(|row| !row.is_removed() || (is_lost && is_active(row.id)));
+    let regions = listed_regions.filter_map(|region| {
+        let state = v1::stream_region::State::from(*members.get(&region.id)?);
+        let nodes = set.nodes_with_corrupt_volume.iter().filter_map(|id| catalog.node(*id));
+        let corrupt_nodes = nodes.filter(|node| node.region == region.id).map(|node| node.id.0).collect();
+        Some(v1::StreamRegion { name: region.name.to_string(), state: state.into(), corrupt_nodes })
     });
     regions.collect()
 }

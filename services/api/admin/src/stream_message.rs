@@ -1,13 +1,10 @@
 //! Converts a catalog row to the API's `Stream` message.
 
-use meridian_metadata::catalog::{
-    Catalog, ShardSetMembership, ShardSetOwner, StreamRow, segment_kind_to_wire,
-};
-use meridian_reads::residency::first_shard_in_range;
+use meridian_metadata::catalog::{Catalog, ShardSetOwner, StreamRow, segment_kind_to_wire};
+use meridian_types::RegionId;
 use meridian_types::home::{SegmentKind, StreamHome};
 use meridian_types::limits::message_bytes;
 use meridian_types::settings::{CleanupPolicy, CompactionPolicy, LogCompaction, Setting as _};
-use meridian_types::{RegionId, ShardRange};
 use meridian_wire::v1;
 use meridian_wire::v1::log_compaction_status::State as CompactionState;
 
@@ -135,24 +132,4 @@ fn stream_to_inherit_regions_from<'a>(catalog: &'a Catalog, row: &StreamRow) -> 
     let has_own_set =
         catalog.shard_set_of(source).is_some_and(|set| matches!(set.owner, ShardSetOwner::Streams(_)));
     (has_own_set || source.settings.needs_own_shards()).then_some(&**source)
-}
-
-/// Lists the regions that store a stream's or tenant's shards, with the state of each. Empty if the shards are not
-/// restricted to certain regions.
-pub(crate) fn regions_to_wire(catalog: &Catalog, shards: Option<ShardRange>) -> Vec<v1::StreamRegion> {
-    let set = catalog.shard_set(first_shard_in_range(shards));
-    let Some((set, members)) = set.and_then(|set| Some((set, set.regions.as_ref()?))) else {
-        return Vec::new();
-    };
-    // Clients read a list without an active region as "all regions", so a set that has lost its last one still lists it.
-    let is_active = |id: RegionId| members.get(&id) == Some(&ShardSetMembership::Active);
-    let is_lost = !catalog.event_storing_regions().any(|row| is_active(row.id));
-    let listed_regions = catalog.regions().filter(|row| !row.is_removed() || (is_lost && is_active(row.id)));
-    let regions = listed_regions.filter_map(|region| {
-        let state = v1::stream_region::State::from(*members.get(&region.id)?);
-        let nodes = set.nodes_with_corrupt_volume.iter().filter_map(|id| catalog.node(*id));
-        let corrupt_nodes = nodes.filter(|node| node.region == region.id).map(|node| node.id.0).collect();
-        Some(v1::StreamRegion { name: region.name.to_string(), state: state.into(), corrupt_nodes })
-    });
-    regions.collect()
 }

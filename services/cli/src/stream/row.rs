@@ -11,7 +11,7 @@ use meridian_types::settings::CleanupPolicy;
 use serde::Serialize;
 
 use super::compaction_row::CompactionRow;
-use super::shard_move::MoveRow;
+use super::move_row::MoveRow;
 use super::tiering_row::TieringRow;
 use crate::retention;
 use crate::stream_home::StreamHomeRow;

@@ -5,16 +5,14 @@ use std::time::{Duration, Instant};
 use clap::{ArgGroup, Args};
 use meridian_connect::target::ConnectionFlags;
 use meridian_sdk::Admin;
-use meridian_sdk::v1::stream_move::State;
-use meridian_sdk::v1::{Stream, StreamMove};
+use meridian_sdk::v1::Stream;
 use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, regions, suggest};
-use meridian_types::{RegionName, listed};
-use serde::Serialize;
+use meridian_types::RegionName;
 
+use super::move_row::MoveRow;
 use super::row::{StreamRow, print_stream};
-use crate::stream_home::move_home;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,7 +22,7 @@ const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 #[command(group = ArgGroup::new("destination").required(true))]
 pub struct MoveStreamArgs {
     /// Name of the stream.
-    pub stream: String,
+    stream: String,
     /// Move the home of a home stream or an ordered stream to this region.
     #[arg(long, value_name = "REGION", group = "destination")]
     to: Option<RegionName>,
@@ -32,7 +30,7 @@ pub struct MoveStreamArgs {
     /// appended when they arrive, with the header `meridian-late`. Committed Kafka transactions can be lost.
     /// An ordered stream never needs this option.
     #[arg(long, conflicts_with_all = ["shards", "cancel"])]
-    pub force: bool,
+    force: bool,
     /// Copy the stream to N other shards in the background, and then switch to them. `auto` selects the shards that a new
     /// stream would get, such as those added by `shard grow`.
     #[arg(long, value_name = "N", group = "destination", value_parser = parse_shard_count)]
@@ -45,11 +43,11 @@ pub struct MoveStreamArgs {
     wait: bool,
     /// Fail if no node responds within this time. The move itself may take longer.
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
-    pub timeout: Duration,
+    timeout: Duration,
     #[command(flatten)]
-    pub connection: ConnectionFlags,
+    connection: ConnectionFlags,
     #[command(flatten)]
-    pub change: ChangeArgsWithJson,
+    change: ChangeArgsWithJson,
 }
 
 /// Returns 0 for `auto`, as the API expects.
@@ -66,6 +64,27 @@ pub async fn move_stream(args: MoveStreamArgs) -> CommandOutcome {
         None => Box::pin(move_to_shards(&args)).await?,
     };
     print_stream(&StreamRow::from(stream), args.change.json)
+}
+
+/// Moves a stream's home, and returns the stream.
+async fn move_home(args: &MoveStreamArgs, to: &str) -> Result<Stream, CommandFailure> {
+    let name = &args.stream;
+    let admin = args.connection.preferred_region_client(to, args.timeout)?.admin();
+    let question =
+        format!("force the home of stream {name} to region {to}, which may lack its latest events?");
+    let confirm = if args.force { Confirm::UnlessHarmless(question) } else { Confirm::IfHarmful };
+    let response = args
+        .change
+        .run(&admin, confirm, async |admin| {
+            suggest::with_stream_suggestions(admin, name, admin.move_home(name, to, args.force).await).await
+        })
+        .await?;
+    match (args.change.json, response.changed) {
+        (true, _) => {}
+        (false, true) => eprintln!("moved the home of stream {name} to region {to}"),
+        (false, false) => eprintln!("the home of stream {name} is already region {to}"),
+    }
+    Ok(response.stream.unwrap_or_default())
 }
 
 async fn move_to_shards(args: &MoveStreamArgs) -> Result<Stream, CommandFailure> {
@@ -124,61 +143,9 @@ pub async fn wait_until_moved(
     }
 }
 
-/// A move to other shards, as shown in text and JSON output.
-#[derive(Debug, Serialize)]
-pub struct MoveRow {
-    state: &'static str,
-    copied_bytes: u64,
-    total_bytes: u64,
-    waiting_for: Option<String>,
-    pending_nodes: Vec<u32>,
-}
-
-impl MoveRow {
-    pub fn new(current: &StreamMove) -> Self {
-        Self {
-            state: match current.state() {
-                State::Queued => "queued",
-                State::Copying => "copying",
-                State::Switching => "switching",
-                State::CleaningUp => "cleaning-up",
-                State::Unspecified => "unknown",
-            },
-            copied_bytes: current.copied_bytes,
-            total_bytes: current.total_bytes,
-            waiting_for: Some(current.waiting_for.clone()).filter(|cause| !cause.is_empty()),
-            pending_nodes: current.pending_nodes.clone(),
-        }
-    }
-
-    pub fn to_text(&self) -> String {
-        let mut parts = vec![self.state.to_owned()];
-        if self.total_bytes > 0 {
-            parts.push([self.copied_bytes, self.total_bytes].map(human::format_bytes).join(" of "));
-        }
-        if !self.pending_nodes.is_empty() {
-            parts.push(format!("unconfirmed nodes: {}", listed(&self.pending_nodes)));
-        }
-        parts.extend(self.waiting_for.clone());
-        parts.join("; ")
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn progress_names_what_the_move_waits_for() {
-        let current = StreamMove {
-            state: State::Copying.into(),
-            copied_bytes: 1024,
-            total_bytes: 2048,
-            waiting_for: "a transaction is open".into(),
-            ..Default::default()
-        };
-        assert_eq!(MoveRow::new(&current).to_text(), "copying; 1.0 KiB of 2.0 KiB; a transaction is open");
-    }
 
     #[test]
     fn shard_count_is_positive_or_auto() {

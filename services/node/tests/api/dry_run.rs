@@ -385,7 +385,11 @@ async fn dry_runs_span_regions() {
 /// Region us cannot know whether the stream has a protected group.
 async fn check_widened_tenant(admin: &Admin) {
     let set_regions = |regions: Vec<String>| {
-        ProposedChange::new(&v1::SetTenantRegionsRequest { name: "clinic".into(), regions })
+        ProposedChange::new(&v1::SetTenantRegionsRequest {
+            name: "clinic".into(),
+            regions,
+            move_streams: false,
+        })
     };
     execute(admin, &[create_tenant("clinic"), set_regions(vec!["eu".into()]), create("clinic/a", 1)]).await;
     for change in [delete("clinic/a"), protect_queue("clinic/a", false)] {
@@ -405,7 +409,11 @@ async fn check_unconfirmed_deletion(admin: &Admin) {
 async fn check_region_lock(admin: &Admin) {
     let restrict = |regions: &[&str]| {
         let regions = regions.iter().map(|region| (*region).to_owned()).collect();
-        ProposedChange::new(&v1::SetTenantRegionsRequest { name: "ghost".into(), regions })
+        ProposedChange::new(&v1::SetTenantRegionsRequest {
+            name: "ghost".into(),
+            regions,
+            move_streams: false,
+        })
     };
     let lock = |regions_locked: bool| {
         ProposedChange::new(&v1::SetTenantRegionsLockRequest { name: "ghost".into(), regions_locked })

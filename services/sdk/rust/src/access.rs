@@ -66,17 +66,6 @@ impl Admin {
             );
             return Err(ApiError::new(Reason::CatalogRefused, message).into());
         }
-        if !was_created && current.is_empty() && !regions.is_empty() {
-            // A creation must not erase existing events in the other regions.
-            let request = v1::ListStreamsRequest { tenant: name.to_owned(), ..Default::default() };
-            let page = Box::pin(self.execute_change(&v1::ProposedChange::new(&request))).await?;
-            if !meridian_wire::decode_message::<v1::ListStreamsResponse>(page)?.streams.is_empty() {
-                let message = format!(
-                    "tenant {name} already has streams; to restrict it, run `meridian tenant update`"
-                );
-                return Err(ApiError::new(Reason::CatalogRefused, message).into());
-            }
-        }
         let result = self.set_tenant_regions(name, regions).await;
         if result.is_err() && was_created {
             // Do not leave an unrestricted tenant behind. If the deletion fails too, report only the first error.
@@ -86,12 +75,29 @@ impl Admin {
     }
 
     /// Restricts a tenant's streams, dead letters and group state to `regions`, or to all regions if the list is empty.
-    /// A region that is no longer listed erases its copy, and cannot be added again. Existing streams move in the background.
+    /// A region that is no longer listed erases its copy, and cannot be added again.
     ///
     /// # Errors
-    /// [`SdkError`], for example if a locked tenant would gain a region, or if a node runs an older release.
+    /// [`SdkError`], for example if an unrestricted tenant already has streams, or if a node runs an older release.
     pub async fn set_tenant_regions(&self, name: &str, regions: &[String]) -> Result<(), SdkError> {
-        let request = v1::SetTenantRegionsRequest { name: name.to_owned(), regions: regions.to_vec() };
+        let request = v1::SetTenantRegionsRequest {
+            name: name.to_owned(),
+            regions: regions.to_vec(),
+            move_streams: false,
+        };
+        call!(self.access, set_tenant_regions, request).map(drop)
+    }
+
+    /// Like [`Admin::set_tenant_regions`], but also restricts a tenant that has streams. They move in the background.
+    ///
+    /// # Errors
+    /// [`SdkError`], for example if a locked tenant would gain a region.
+    pub async fn move_tenant_to_regions(&self, name: &str, regions: &[String]) -> Result<(), SdkError> {
+        let request = v1::SetTenantRegionsRequest {
+            name: name.to_owned(),
+            regions: regions.to_vec(),
+            move_streams: true,
+        };
         call!(self.access, set_tenant_regions, request).map(drop)
     }
 

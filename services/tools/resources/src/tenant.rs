@@ -196,7 +196,11 @@ impl TenantSpec {
             calls.add(&set_survival);
         }
         if self.regions != old.regions {
-            calls.add(&v1::SetTenantRegionsRequest { name: name.to_owned(), regions: self.regions.clone() });
+            calls.add(&v1::SetTenantRegionsRequest {
+                name: name.to_owned(),
+                regions: self.regions.clone(),
+                move_streams: current.is_some(),
+            });
         }
         // The lock changes after the regions, so that one spec cannot both unlock and widen them.
         if let Some(regions_locked) = changed_value(self.regions_locked, old.regions_locked) {

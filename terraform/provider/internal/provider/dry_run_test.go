@@ -60,15 +60,16 @@ resource "meridian_api_key" "it" {
 	if output := terraform("", "", true, "apply", "-auto-approve"); matchPhrases("The apply will fail").MatchString(output) {
 		t.Errorf("a valid plan has a refusal: %s", output)
 	}
-	expect(terraform("", `priority = "high"`, false, "plan"), "cannot change the regions or priority")
-	// The same plan could still delete the stream.
-	expect(terraform(`regions = ["us"]`, "", true, "plan"), "it already has streams", "The apply will fail, unless")
+	expect(terraform("", `priority = "high"`, true, "plan"), "move to other shards", "1 to change, 0 to destroy")
+	expect(terraform(`regions = ["us"]`, "", true, "plan"), "tenant dry will be erased in eu, ap")
 
 	const ordered = "order = \"global\"\n"
 	expect(terraform("", ordered, true, "plan"), "keep the Kafka offsets of us", "1 to change, 0 to destroy")
 	expect(terraform("", `home_region = "mars"`, false, "plan"), "cannot be the home")
-	expect(terraform("", ordered+"regions = [\"eu\", \"ap\"]\nhome_region = \"us\"", false, "plan"), "cannot be the home")
-	expect(terraform("", ordered+`regions = ["us", "eu", "ap"]`, true, "apply", "-auto-approve"), "DATA ERASED", "was replaced")
+	// Fewer partitions need a replacement.
+	const shrunk = ordered + "partitions = 1\n"
+	expect(terraform("", shrunk+"regions = [\"eu\", \"ap\"]\nhome_region = \"us\"", false, "plan"), "cannot be the home")
+	expect(terraform("", shrunk+`regions = ["us", "eu", "ap"]`, true, "apply", "-auto-approve"), "DATA ERASED", "was replaced")
 	contract, err := c.direct().schemas.GetStreamContract(t.Context(), &v1.GetStreamContractRequest{Stream: &v1.StreamRef{Tenant: "dry", Stream: "orders"}})
 	if contract.GetContract().GetOwner() != "shop" {
 		t.Errorf("the new stream has the contract %v: %v", contract, err)

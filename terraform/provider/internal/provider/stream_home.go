@@ -111,12 +111,9 @@ func (c *clusterClient) canConvert(ctx context.Context) bool {
 
 // needsNewStream reports whether a change of order comes with one that an existing stream refuses, so that only a replacement applies both.
 func (m *streamModel) needsNewStream(state *streamModel) bool {
-	hasOwnShards := func(m *streamModel) bool {
-		return !m.Regions.IsNull() || !m.Priority.IsNull() && m.Priority.ValueString() != defaultPriority
-	}
 	partitions := m.Partitions.ValueInt64()
 	shrinks := partitions > 0 && partitions < state.EffectivePartitions.ValueInt64() && !m.Partitions.Equal(state.Partitions)
-	return !m.Order.Equal(state.Order) && (shrinks || hasOwnShards(m) && !hasOwnShards(state))
+	return !m.Order.Equal(state.Order) && shrinks
 }
 
 // oldestRegion returns a stream's oldest active region. Unlike the connected region, it is the same for a plan and its apply.

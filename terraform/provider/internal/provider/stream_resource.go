@@ -227,7 +227,7 @@ func (m *streamModel) planReplacement(plan *streamModel, isConverted bool, resp 
 		reason := "The " + name + " of a stream cannot be changed. "
 		if name == "order" {
 			reason = "A conversion in place requires a finalised upgrade to 0.4.0, and either `order` or `home_region`. " +
-				"It cannot remove partitions, or add `regions` or a `priority`. "
+				"It cannot remove partitions. "
 		}
 		resp.RequiresReplace.Append(path.Root(name))
 		m.rejectIfProtected(&resp.Diagnostics)

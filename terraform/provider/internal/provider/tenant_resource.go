@@ -89,7 +89,7 @@ func (c *clusterClient) setRegions(ctx context.Context, plan, state *tenantModel
 		_, err = c.access.SetTenantRegionsLock(ctx, lock)
 	}
 	if regions := regionNames(plan.Regions); err == nil && !slices.Equal(regions, regionNames(state.Regions)) {
-		_, err = c.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: lock.Name, Regions: regions})
+		_, err = c.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: lock.Name, Regions: regions, MoveStreams: true})
 	}
 	if err == nil && changesLock && lock.RegionsLocked {
 		_, err = c.access.SetTenantRegionsLock(ctx, lock)

@@ -73,7 +73,7 @@ fn create_tenant(tenant: &str) -> Change {
 }
 
 fn set_regions(tenant: &str, regions: Vec<String>) -> Change {
-    Change::new(&v1::SetTenantRegionsRequest { name: tenant.to_owned(), regions })
+    Change::new(&v1::SetTenantRegionsRequest { name: tenant.to_owned(), regions, move_streams: false })
 }
 
 fn set_lock(tenant: &str, regions_locked: bool) -> Change {

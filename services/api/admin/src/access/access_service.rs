@@ -207,6 +207,21 @@ impl AccessApi {
         let name: TenantName = parse_arg(&request.name)?;
         let regions = request.regions.iter().map(|region| parse_arg(region)).collect::<Result<_, _>>()?;
         let tenant = self.0.gateway().principal_for_tenant(name)?.tenant;
+        // Clients also make this call to create a restricted tenant, which must not erase an existing one's events.
+        let catalog = self.0.catalog().state();
+        if !request.move_streams
+            && !request.regions.is_empty()
+            && catalog.stream_count(tenant) > 0
+            && catalog.tenant_move(tenant).is_none()
+            && catalog.tenant(tenant).is_some_and(|row| row.shard_set_shards.is_none())
+        {
+            let message = format!(
+                "cannot restrict tenant {} to regions: it already has streams. To move them, run `meridian tenant \
+                 update --regions` of release 0.4.0 or later",
+                request.name
+            );
+            return Err(ApiError::new(Reason::CatalogRefused, message));
+        }
         self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
         self.0
             .gateway()

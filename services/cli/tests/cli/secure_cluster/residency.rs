@@ -36,6 +36,7 @@ fn restrictions_are_shown_verified_and_restored() {
     run_ok("tenant update shop --unlock-regions");
     assert!(run_ok("tenant list").contains("shop\teu\n"));
     assert!(run_ok("tenant update default --regions eu --dry-run").contains("will be erased in us"));
+    assert!(run_err("tenant create default --regions eu").contains("already has streams"));
     run_ok("stream create carts --partitions 1 --tenant shop");
     user.publish_via_stdin("1", &on_cluster("publish orders --file - --region eu"));
     user.publish_via_stdin("2", &on_cluster("publish carts --file - --tenant shop --region eu"));

@@ -228,7 +228,7 @@ function RegionsDialog({
   const args = regionsArgs(activeRegions(current), regions);
   const method = AccessService.method.setTenantRegions;
   const restrict = useRpcMutation(method);
-  const dryRun = useDryRun(args.length > 0 ? [propose(method, { name, regions })] : []);
+  const dryRun = useDryRun(args.length > 0 ? [propose(method, { name, regions, moveStreams: true })] : []);
   return (
     <FormDialog
       title={`Regions of tenant ${name}`}
@@ -238,7 +238,7 @@ function RegionsDialog({
       objectName={name}
       dryRun={dryRun}
       mutation={restrict}
-      onSubmit={() => restrict.run({ name, regions }, onClose)}
+      onSubmit={() => restrict.run({ name, regions, moveStreams: true }, onClose)}
       onClose={onClose}
     >
       <RegionsField hint={REGIONS_HINT} value={regions} onChange={setRegions} />

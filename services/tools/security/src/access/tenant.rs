@@ -177,7 +177,7 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
         }
         Box::pin(args.kafka_defaults.update(admin, name)).await?;
         if sets_regions {
-            admin.set_tenant_regions(name, &region_names_to_strings(&args.regions)).await?;
+            admin.move_tenant_to_regions(name, &region_names_to_strings(&args.regions)).await?;
         }
         if args.lock.lock_regions {
             set_regions_lock(admin, name, true).await?;

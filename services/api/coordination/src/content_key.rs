@@ -40,7 +40,7 @@ impl ContentKeyId {
         ciphertext.first_chunk::<KEY_ID_BYTES>().copied().map(Self)
     }
 
-    /// The row key from before stream moves, when no other stream had keys in the same shards.
+    /// The row key from before stream moves, when a stream shared its keys with its dead-letter streams.
     pub fn legacy_row_key(self) -> Vec<u8> {
         [&CONTENT_KEY_ROW_PREFIX[..], &self.0[..]].concat()
     }

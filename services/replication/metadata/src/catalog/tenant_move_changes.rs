@@ -58,6 +58,7 @@ fn new_move(catalog: &mut Catalog, tenant: &TenantRow) -> Result<TenantMove, Cat
             tenant.name
         )));
     }
+    check_old_state_is_erasable(catalog)?;
     Ok(TenantMove {
         tenant: tenant.id,
         regions: BTreeSet::new(),
@@ -76,6 +77,19 @@ fn new_move(catalog: &mut Catalog, tenant: &TenantRow) -> Result<TenantMove, Cat
         writers: Vec::new(),
         last_shard_restore: 0,
     })
+}
+
+/// Nothing can purge the logs of an ended origin, so an excluded region would keep the tenant's rows in them.
+fn check_old_state_is_erasable(catalog: &Catalog) -> Result<(), CatalogError> {
+    match catalog.regions().find(|region| region.origins().any(|origin| catalog.origin_has_ended(origin))) {
+        Some(region) => Err(shard_set_error(format!(
+            "cannot restrict a tenant that has streams: region {} was restored or removed, and the group state in its \
+             old logs cannot be erased. Keep the tenant in all regions and restrict its streams, or create a new tenant \
+             with `--regions`",
+            region.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Applies a node's report, and takes the next step if it is due. Returns whether anything changed.
@@ -170,10 +184,11 @@ fn begin_step(catalog: &mut Catalog, pending: TenantMove, phase: Phase) {
     );
 }
 
-/// Restricts the tenant, unless its streams have changed since the request in a way that forbids it.
+/// Restricts the tenant, unless its streams or the regions have changed since the request in a way that forbids it.
 fn finish(catalog: &mut Catalog, pending: TenantMove, now: Timestamp) {
     let mut next = catalog.clone();
-    match restrict_tenant(&mut next, pending.tenant, &pending.regions, now) {
+    let erasable = if pending.regions.is_empty() { Ok(()) } else { check_old_state_is_erasable(catalog) };
+    match erasable.and_then(|()| restrict_tenant(&mut next, pending.tenant, &pending.regions, now)) {
         Ok(_) => {
             *catalog = next;
             remove_move(catalog, pending.tenant);

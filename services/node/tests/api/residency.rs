@@ -553,7 +553,7 @@ async fn first_restriction_of_a_tenant_moves_its_groups_queues_and_open_transact
     producer.add_offsets().await;
     producer.send_offset_with_metadata("orders", 1, "pending").await;
 
-    eu.set_tenant_regions("default", &names(&["eu"])).await.unwrap();
+    eu.move_tenant_to_regions("default", &names(&["eu"])).await.unwrap();
     wait_until_left(&eu, "us").await;
     producer.end(true).await.unwrap();
     wait_until("the transaction's offset is committed", async || {

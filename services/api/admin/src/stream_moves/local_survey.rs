@@ -1,7 +1,7 @@
 //! Reports, and during a switch fences, the source and target shards that this node leads.
 
 use futures::future::try_join_all;
-use meridian_coordination::content_key::content_key_prefix;
+use meridian_coordination::content_key::{CONTENT_KEY_ROW_PREFIX, ContentKey, content_key_prefix};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_storage::partition_barrier::{BarrierRowKind, copy_fence_row, move_fence_rows};
 use meridian_types::{ShardId, StreamId, TenantId};
@@ -35,6 +35,8 @@ pub(super) async fn survey_led_shards(
         v1::CopyResult { obstacle: find_obstacle(admin, layout, &sources).await?, ..Default::default() };
     let (reader, routes) =
         (admin.shard_host().reader().stored(), Vec::from_iter(layout.routes.values().copied()));
+    // Older content keys name no stream, because their shard had only one.
+    let may_have_legacy_keys = includes_state && layout.row.generation() == 0;
     let prefixes = [
         BarrierRowKind::EraFence.stream_prefix(stream),
         BarrierRowKind::Barrier.stream_prefix(stream),
@@ -65,6 +67,11 @@ pub(super) async fn survey_led_shards(
             let mut rows = Vec::new();
             for prefix in prefixes.iter().filter(|_| includes_state && sources.contains(&shard)) {
                 rows.extend(reader.state_rows(shard, prefix, None, usize::MAX)?.into_iter().map(row_to_wire));
+            }
+            if may_have_legacy_keys && sources.contains(&shard) {
+                let stored = reader.state_rows(shard, &CONTENT_KEY_ROW_PREFIX, None, usize::MAX)?;
+                let keys = stored.iter().filter_map(ContentKey::from_legacy_row);
+                rows.extend(keys.map(|key| row_to_wire(key.to_row(stream))));
             }
             result.shards.push(v1::CopyShard { shard: Some(shard.into()), seq: 0, rows });
         }

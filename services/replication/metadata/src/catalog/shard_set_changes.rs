@@ -395,6 +395,14 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
         }
 }
 
+/// Whether other shards' files in `region` may still have events of a stream that has moved into `set`.
+fn is_purging_earlier_copies(catalog: &Catalog, set: &ShardSetRow, region: RegionId) -> bool {
+    catalog.moves.cleanups().any(|cleanup| {
+        cleanup.excluded_regions.contains(&u32::from(region.0))
+            && catalog.stream(StreamId(cleanup.stream_id)).is_some_and(|row| row.first_shard() == set.id())
+    })
+}
+
 /// Retires unused shard sets, marks a region as having erased a set once its nodes and bucket have, and deletes retired
 /// sets that no region stores. Runs after every command, because removing a stream, tenant, node or region can make any of
 /// these due.
@@ -420,6 +428,7 @@ pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
                 let (erased, pending): (Vec<_>, Vec<_>) =
                     nodes.partition(|node| set.nodes_done_erasing.contains(node));
                 let is_erased = pending.is_empty()
+                    && !is_purging_earlier_copies(catalog, set, region.id)
                     && !catalog.tiers.in_region(region.id).any(|tier| tier.first_shard == set.id());
                 *state = if is_erased { ShardSetMembership::Erased } else { ShardSetMembership::Erasing };
                 if !is_erased {

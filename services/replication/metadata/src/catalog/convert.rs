@@ -18,7 +18,9 @@ use super::command::{
     UpdateStream,
 };
 use super::error::{CatalogError, CatalogErrorCode, malformed_error};
-use super::fields::{field_to_u16, invalid_name_error, parse_cursor, parse_uuid};
+use super::fields::{
+    field_to_u16, invalid_name_error, parse_cursor, parse_uuid, shard_range_from_wire, shard_range_to_wire,
+};
 use super::past_incarnation::{PastIncarnation, past_incarnation_from_legacy_seqs};
 use super::region_state::RegionState;
 use super::removal_step::{removal_from_wire, removal_to_wire};
@@ -27,9 +29,7 @@ use super::restore_command::{PendingRestore, RestoreRegion};
 use super::rows::{
     NodeRow, RegionRetention, RegionRow, StreamDeletion, StreamRow, StreamSettings, TenantRow,
 };
-use super::shard_set_wire::{
-    priority_from_wire, priority_to_wire, region_names_from_wire, shard_range_from_wire, shard_range_to_wire,
-};
+use super::shard_set_wire::{priority_from_wire, priority_to_wire, region_names_from_wire};
 
 impl From<&Command> for v1::CatalogCommand {
     fn from(command: &Command) -> Self {

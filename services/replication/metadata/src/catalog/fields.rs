@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use meridian_access::{PrincipalName, PrincipalNameError};
+use meridian_types::ShardRange;
 use meridian_types::{Cursor, NameError, TenantName};
+use meridian_wire::v1;
 use uuid::Uuid;
 
 use super::error::{CatalogError, CatalogErrorCode, malformed_error};
@@ -67,4 +69,15 @@ pub(super) fn parse_uuid(field: &str, text: &str) -> Result<Uuid, CatalogError> 
 
 pub(super) fn parse_cursor(bytes: &[u8]) -> Result<Cursor, CatalogError> {
     Cursor::from_bytes(bytes).map_err(|error| malformed_error(error.to_string()))
+}
+
+pub(super) fn shard_range_to_wire(range: ShardRange) -> v1::ShardRange {
+    v1::ShardRange { first: range.first.into(), count: range.count.into() }
+}
+
+pub(super) fn shard_range_from_wire(wire: v1::ShardRange) -> Result<ShardRange, CatalogError> {
+    Ok(ShardRange {
+        first: field_to_u16("first shard", wire.first)?,
+        count: field_to_u16("shards", wire.count)?,
+    })
 }

@@ -9,7 +9,7 @@ use meridian_wire::v1;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 use super::error::CatalogError;
-use super::shard_set_wire::{shard_range_from_wire, shard_range_to_wire};
+use super::fields::{shard_range_from_wire, shard_range_to_wire};
 
 /// Describes one copy of a stream in its shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use meridian_types::{
-    NodeId, Priority, RegionId, RegionName, ShardNo, ShardRange, StreamId, StreamName, TenantId,
-};
+use meridian_types::{NodeId, Priority, RegionId, RegionName, ShardNo, StreamId, StreamName, TenantId};
 use meridian_wire::v1;
 use meridian_wire::v1::catalog_shard_set_change::Change as WireChange;
 use meridian_wire::v1::stream_region::State;
 
 use super::error::{CatalogError, malformed_error};
-use super::fields::{field_to_u16, invalid_name_error};
+use super::fields::{field_to_u16, invalid_name_error, shard_range_from_wire, shard_range_to_wire};
 use super::rows::StreamSettings;
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow, ShardSets};
 use super::tenant_move_rows::{TenantMove, TenantMoves};
@@ -142,17 +140,6 @@ pub(super) fn priority_from_wire(priority: i32) -> Result<Priority, CatalogError
             "invalid value {priority} for priority: expected LOW, NORMAL or HIGH"
         ))),
     }
-}
-
-pub(super) fn shard_range_to_wire(range: ShardRange) -> v1::ShardRange {
-    v1::ShardRange { first: range.first.into(), count: range.count.into() }
-}
-
-pub(super) fn shard_range_from_wire(wire: v1::ShardRange) -> Result<ShardRange, CatalogError> {
-    Ok(ShardRange {
-        first: field_to_u16("first shard", wire.first)?,
-        count: field_to_u16("shards", wire.count)?,
-    })
 }
 
 impl From<ShardSetMembership> for State {

@@ -72,6 +72,16 @@ pub(crate) async fn erase_stream(context: &TierContext, stream: StreamId) -> Res
     // An empty listing of another bucket would prove nothing.
     context.check_claim().await?;
     let listing = Box::pin(context.access().bucket().list(&stream_prefix(stream))).await?;
+    // Another node may have finished the erasure, and the stream may have returned since.
+    if !context
+        .current_catalog()
+        .await?
+        .tiers()
+        .in_region(context.region())
+        .any(|row| row.stream == stream && row.is_erasing)
+    {
+        return Err(TierError::Conflict);
+    }
     let paths: Vec<_> = listing.into_iter().map(|(path, _)| path).take(MAX_DELETIONS_PER_STEP).collect();
     delete_objects(context, &paths).await?;
     if paths.len() == MAX_DELETIONS_PER_STEP {
@@ -85,10 +95,16 @@ pub(crate) async fn erase_stream(context: &TierContext, stream: StreamId) -> Res
 /// Deletes uploads that arrived after their stream was erased.
 pub(crate) async fn sweep_erased_streams(context: &TierContext) -> Result<(), TierError> {
     let (listing, catalog) =
-        (Box::pin(context.access().bucket().list(STREAMS_PREFIX)).await?, context.catalog());
-    // Both conditions are final, so the catalog need not be current.
+        (Box::pin(context.access().bucket().list(STREAMS_PREFIX)).await?, context.current_catalog().await?);
+    // A stream can return to the region, so the catalog must be newer than the listing.
     let is_erased = |name: ObjectName| match catalog.stream(name.stream) {
-        Some(row) => catalog.must_erase_shard(context.region(), row.first_shard()),
+        Some(row) => {
+            catalog.must_erase_shard(context.region(), row.first_shard())
+                || (row.generation() > 0
+                    && catalog
+                        .shard_set_of(row)
+                        .is_some_and(|set| set.membership(context.region()).is_none()))
+        }
         None => catalog.is_stream_deleted(name.stream),
     };
     let mut paths: Vec<_> = listing.into_iter().map(|(path, _)| path).collect();

@@ -54,5 +54,5 @@ test('a consumer reads in its zone while the node is reachable', async (t) => {
   await expectReads('misrouted', [NEARBY, SEED]);
   [topology.node, skippedMs] = [2, 22_000];
   await expectReads('recovered', [NEARBY, SEED, NEARBY]);
-  await events.return?.(undefined);
+  await events.return(undefined);
 });

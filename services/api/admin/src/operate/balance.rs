@@ -32,7 +32,7 @@ pub(crate) async fn update_balance(
 pub(crate) fn update_balance_gauges(admin: &Admin) {
     let (metrics, status) = (admin.metrics(), balance_status(admin));
     let load = status.nodes.iter().find(|load| load.node == admin.local_node().node.0);
-    metrics.balance_load_percent.set(load.map(|load| load.load_percent.into()));
+    metrics.balance_load_ratio.set(load.map_or(0.0, |load| f64::from(load.load_percent) / 100.0));
     metrics.balance_moves.set(i64::try_from(status.moves.len()).unwrap_or(i64::MAX));
     metrics.balance_paused.set(i64::from(status.state() == State::Paused));
     metrics.balance_waiting.set(i64::from(status.state() == State::Waiting));

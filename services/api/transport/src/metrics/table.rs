@@ -170,7 +170,7 @@ metrics! {
         sole_copy_bytes: Family<RegionLabel, Gauge>, "Estimated bytes of the events counted in sole_copy_events";
         sole_copy_unknown_shards: Family<RegionLabel, Gauge>, "Shards that could not be compared with the copies in other regions";
 
-        balance_load_percent: OptionalGauge, "This node's load as a percentage of its region's mean; absent if unknown";
+        balance_load_ratio: Gauge<f64, AtomicU64>, "This node's load divided by its region's mean; 0 if unknown";
         balance_moves: Gauge, "Automatic leader and replica moves in progress in this region";
         balance_paused: Gauge, "1 if an operator has paused balancing in this region, otherwise 0";
         balance_waiting: Gauge, "1 if balancing in this region is waiting, for example for an unreachable node, otherwise 0";

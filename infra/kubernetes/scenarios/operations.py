@@ -68,7 +68,7 @@ def zones(namespace: Namespace) -> None:
         load = Load(region)
         wait_for_zone(region, "")
 
-        # The permission is of no use without the label, so a recreated pod starts without a zone too.
+        # The permission has no effect without the label, so a recreated pod starts without a zone too.
         run("kubectl", "label", "node", "node", f"{ZONE_LABEL}-")
         installation.set_value("rbac.readNodeZones=true")
         pods = region.uids("Pod")

@@ -47,7 +47,7 @@ pub(crate) async fn follow_order_lanes(state: &OrderedStreamState) {
 }
 
 /// Returns a value that changes whenever a restore or repair may give the offsets of order records to new ones, or a
-/// conversion may number the cuts anew, as it does if the earlier ones ordered no events.
+/// conversion may renumber the cuts, as it does if the earlier ones ordered no events.
 fn order_lanes_revision(catalog: &Catalog, stream: StreamId) -> (u32, Option<u64>) {
     let conversion = catalog.homes().former_home(stream).map(|former| former.revision);
     let Some(row) = catalog.stream(stream).filter(|_| catalog.restores().last_shard_restore() > 0) else {

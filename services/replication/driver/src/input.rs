@@ -31,7 +31,7 @@ pub enum DriverInput {
     /// All shards that this region should have. Missing ones are created.
     DesiredShards(Vec<ShardId>),
     Load(LoadReport),
-    /// What prevents balancing, according to the catalog. Initially [`WaitReason::UpgradeNotFinalised`].
+    /// The catalog's reason to postpone balancing. Initially [`WaitReason::UpgradeNotFinalised`].
     BalancingBlocked(Option<WaitReason>),
 }
 

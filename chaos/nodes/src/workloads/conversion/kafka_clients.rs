@@ -27,7 +27,7 @@ pub struct KafkaClients<'a> {
     acknowledged: RefCell<Vec<usize>>,
     /// The number of the event at which each region's group must continue.
     next_events: RefCell<BTreeMap<&'static str, usize>>,
-    /// What the consumer in the first home has received.
+    /// The events that the consumer in the first home has received.
     received: RefCell<Events>,
 }
 

@@ -39,6 +39,7 @@ mod search;
 mod server;
 mod session;
 mod session_pool;
+mod silence;
 mod sources;
 mod stall;
 mod status;

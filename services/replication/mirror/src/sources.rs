@@ -121,6 +121,11 @@ impl SourceSelector {
             .find(|candidate| candidate.region == source.region && candidate.node == node)
     }
 
+    /// Returns the other known nodes of `source`'s region.
+    pub fn neighbours_of(&self, source: &SourceNode) -> Vec<SourceNode> {
+        (self.nodes)().into_iter().filter(|other| other.region == source.region && other != source).collect()
+    }
+
     /// Returns the number of consecutive failed attempts.
     pub fn consecutive_failures(&self) -> u32 {
         u32::try_from(self.consecutive_failures).unwrap_or(u32::MAX)

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, select_ok};
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
 use meridian_shard::{ShardHandle, ShardTotals};
@@ -31,6 +31,7 @@ use crate::policy::{BandwidthCharge, LinkPolicy, wire_bytes};
 use crate::protocol::{FetchRejectReason, SourcePosition};
 use crate::schemas::apply_schema_update;
 use crate::session::{Dialer, LinkSession, describe_status, open_link_session_with_window};
+use crate::silence::SilenceDetector;
 use crate::sources::{KnownNodes, SourceNode, SourceSelector};
 use crate::split_frames;
 use crate::status::{LinkState, LinkStatus};
@@ -90,6 +91,7 @@ pub(crate) struct LinkTask {
     pending_dials: HashMap<NodeId, (u64, SourceNode)>,
     dial_attempt_count: u64,
     direct_connection_retry: DirectConnectionRetry,
+    silences: SilenceDetector,
     is_paused: bool,
     /// The gap searches and frame repairs that wait for the link's permission to fetch more.
     waiting_bandwidth_charges: Vec<BandwidthCharge>,
@@ -131,6 +133,7 @@ impl LinkTask {
             pending_dials: HashMap::new(),
             dial_attempt_count: 0,
             direct_connection_retry: DirectConnectionRetry::new(),
+            silences: SilenceDetector::default(),
             is_paused: false,
             waiting_bandwidth_charges: Vec::new(),
             started_at: Instant::now(),
@@ -157,7 +160,7 @@ impl LinkTask {
             Some(self.connect(first_source, Duration::ZERO, CONNECT_TIMEOUT));
         // Retries the direct connection to the origin while frames come through a relay.
         let mut origin_dial: Option<MainDialFuture> = None;
-        // The dial in progress, if any, that will replace a healthy main connection that has reached its maximum age.
+        // The dial in progress, if any, that will replace an open main connection that is old, oversized or silent.
         let mut renewal_dial: Option<MainDialFuture> = None;
         let mut extra_dials: FuturesUnordered<ExtraConnectionDial> = FuturesUnordered::new();
         let mut windows_checked_at = Instant::now();
@@ -179,6 +182,7 @@ impl LinkTask {
                     self.context.connections.step(ConnectionsInput::Tick, now, &mut effects);
                     self.resume_searches_and_repairs();
                     self.publish_status(now);
+                    renewal_dial = self.replace_silent_connections(now, &mut effects).or(renewal_dial.take());
                     if windows_checked_at.elapsed() >= WINDOW_CHECK_INTERVAL {
                         windows_checked_at = Instant::now();
                         renewal_dial = self.replace_oversized_connections(now, &mut effects).or(renewal_dial.take());
@@ -221,8 +225,9 @@ impl LinkTask {
                     }
                 }
                 dial_result = async { renewal_dial.as_mut().expect("checked by the guard").await }, if renewal_dial.is_some() => {
-                    let source = self.senders.get(&ConnectionId::Main).map(|outbound| outbound.source.clone());
-                    renewal_dial = source.and_then(|source| self.schedule_connection_renewal(&source));
+                    let current_source = self.senders.get(&ConnectionId::Main).map(|outbound| &outbound.source);
+                    let source = dial_result.as_ref().ok().map(|session| &session.source).or(current_source);
+                    renewal_dial = source.and_then(|source| self.schedule_connection_renewal(source));
                     if let Ok(session) = dial_result {
                         tracing::debug!(region = %self.context.origin_region, "renewed the connection to the remote region");
                         self.close_connection(ConnectionId::Main);
@@ -247,6 +252,7 @@ impl LinkTask {
                     }
                 }
                 Some((id, message)) = self.responses.next(), if !self.responses.is_empty() => {
+                    self.silences.on_message(id);
                     let reason = match message {
                         Ok(Some((v1::LinkResponse { response: Some(response) }, reservation))) => {
                             if let Some(reservation) = reservation {
@@ -395,6 +401,7 @@ impl LinkTask {
 
     fn on_connected(&mut self, id: ConnectionId, session: LinkSession, effects: &mut Vec<ConnectionsEffect>) {
         let LinkSession { source, requests, responses, window_bytes } = session;
+        self.silences.on_message(id);
         self.responses.insert(id, responses.within(self.budgets.clone()));
         // Measure the round trip before the source has credit, while no frames can delay the reply.
         let _ = requests.send(v1::LinkRequest { request: Some(self.ping_request()) });
@@ -488,6 +495,29 @@ impl LinkTask {
             }
         }
         main_dial
+    }
+
+    /// Closes the silent extra connections. If the main connection is silent, returns a dial of the other nodes of its
+    /// region. It stays open until one of them answers.
+    fn replace_silent_connections(
+        &mut self,
+        now: Timestamp,
+        effects: &mut Vec<ConnectionsEffect>,
+    ) -> Option<MainDialFuture> {
+        let mut neighbours = Vec::new();
+        for (&id, outbound) in self.senders.iter().filter(|(id, _)| self.silences.tick(**id)) {
+            if let ConnectionId::Extra(node) = id {
+                effects.push(ConnectionsEffect::CloseExtraConnection(node));
+                self.context.connections.step(ConnectionsInput::Disconnected(id), now, effects);
+            } else {
+                neighbours = self.context.sources.neighbours_of(&outbound.source);
+            }
+        }
+        // The jitter spreads the links over those nodes.
+        let jitter = || rand::rng().random_range(Duration::ZERO..=MIN_RECONNECT_BACKOFF);
+        let dials: Vec<_> =
+            neighbours.into_iter().map(|node| self.connect(Some(node), jitter(), CONNECT_TIMEOUT)).collect();
+        (!dials.is_empty()).then(|| select_ok(dials).map(|first| Ok(first?.0)).boxed())
     }
 
     /// Dials an extra connection to a node in the main connection's region.

@@ -7,8 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use meridian_sdk::v1::get_balance_response::State as BalanceState;
 use meridian_sdk::v1::shard::Role;
 use meridian_sdk::{Admin, ClientOptions, topology, v1};
+use meridian_types::feature_level::FeatureLevel;
 
 use super::connect::{ConnectError, connect};
 use super::crd::{MeridianRegion, NodeState};
@@ -233,6 +235,12 @@ async fn placement_view(
         return Ok(None);
     };
     add_cluster_overview(&mut placement, region, &admin.world(Duration::ZERO).await?);
+    if placement.feature_level >= FeatureLevel::V0_4.number() {
+        let status = admin.balance().await?;
+        let predates_a_node = status.nodes.len() < placement.joined_nodes.len();
+        placement.is_balancing = status.state() != BalanceState::Paused
+            && (status.state() != BalanceState::Balanced || predates_a_node);
+    }
     let committed = committed_seq_by_shard(reports);
     for _ in 0..MAX_CATCH_UP_POLLS {
         let mut lagging = Vec::new();

@@ -123,6 +123,8 @@ pub struct PlacementView {
     pub voter_sets: Vec<BTreeSet<u32>>,
     pub catalog_voters: BTreeSet<u32>,
     pub shards: Vec<ShardView>,
+    /// Whether automatic balancing has neither finished nor been paused.
+    pub is_balancing: bool,
     pub feature_level: u32,
     /// The highest feature level that all nodes of all regions support.
     pub supported_feature_level: u32,

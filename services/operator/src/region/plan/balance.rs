@@ -1,4 +1,4 @@
-//! Spreads replicas evenly after nodes were added, in a cluster whose feature level has no automatic balancing.
+//! Spreads replicas evenly after nodes were added, or waits until automatic balancing has done so.
 //!
 //! At other times the replicas stay where they are, so that moves made by hand are not undone.
 
@@ -18,7 +18,7 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
     let placement = observation.placement.as_ref().filter(|_| observation.deletion.is_none())?;
     let replicas = placement.replication_factor as usize;
     let has_balancer = placement.feature_level >= FeatureLevel::V0_4.number();
-    // A move that the cluster makes by itself leaves the region ready. It adds a replica before it removes one.
+    // Unless nodes were just added, an automatic move leaves the region ready. It adds a replica before it removes one.
     let is_background_move = |shard: &ShardView| {
         has_balancer && shard.is_changing_replicas && (replicas..=replicas + 1).contains(&shard.members.len())
     };
@@ -26,7 +26,7 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
         .shards
         .iter()
         .filter(|shard| shard.is_changing_replicas || shard.members.len() != replicas)
-        .filter(|shard| !is_background_move(shard))
+        .filter(|shard| state.needs_rebalance || !is_background_move(shard))
         .count();
     if unsettled > 0 {
         return Some(RegionPlan::wait(
@@ -37,9 +37,13 @@ pub fn rebalance_replicas(input: PlannerInput<'_>) -> Option<RegionPlan> {
     if !state.needs_rebalance || !input.has_stable_membership() || input.unhealthy_member(None).is_some() {
         return None;
     }
+    let moves = choose_replica_moves(input, placement);
+    if placement.is_balancing && !moves.is_empty() {
+        let message = "waiting for replicas to move to the added nodes; see `meridian balance status`";
+        return Some(RegionPlan::wait("Rebalancing", message.to_owned()));
+    }
     // A move by the operator would pin the shard, which excludes it from automatic balancing.
-    let moves = if has_balancer { Vec::new() } else { choose_replica_moves(input, placement) };
-    if moves.is_empty() {
+    if has_balancer || moves.is_empty() {
         return Some(RegionPlan::save_state_without_message(
             state.with_change(|state| state.needs_rebalance = false),
         ));

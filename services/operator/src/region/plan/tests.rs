@@ -132,6 +132,9 @@ fn leaves_replicas_to_a_cluster_that_balances_itself() {
     }
     assert!(matches!(world.plan(&observed).action, PlannedAction::Execute(ReconcileStep::MoveReplicas(_))));
     observed.placement.as_mut().unwrap().feature_level = 14;
+    observed.placement.as_mut().unwrap().is_balancing = true;
+    assert_eq!(decide_beyond_saves(&mut world, &observed).reason, "Rebalancing");
+    observed.placement.as_mut().unwrap().is_balancing = false;
     assert_eq!(decide_beyond_saves(&mut world, &observed).action, PlannedAction::Done);
     assert!(!world.state.needs_rebalance);
 }

@@ -12,6 +12,7 @@ use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
+use crate::node::Node;
 use crate::plan::conversions::{Conversion, Crash, Target};
 use crate::violation::Invariant;
 
@@ -38,33 +39,20 @@ async fn run_all(cluster: &Cluster, home: &str, sequence: &[Conversion]) {
             return;
         }
         cluster.add_to_timeline(format_args!("converting to {to:?}"));
-        let (counter, conversion) = (format!("conversion: to {to:?}"), Box::pin(convert(cluster, home, *to)));
-        with_crash(cluster, STEP_MESSAGE, &counter, crash.as_ref(), conversion).await;
+        let finished = SetOnce::<()>::new();
+        let conversion = async {
+            Box::pin(convert(cluster, home, *to)).await;
+            finished.set(()).expect("a conversion finishes once");
+        };
+        let fault = async {
+            let Some(crash) = crash else { return };
+            if let Some(node) = wait_for_step(cluster, STEP_MESSAGE, &crash.after_step, &finished).await {
+                cluster.count(format!("conversion: to {to:?} crashed once {}", crash.after_step));
+                crash_region(cluster, crash.region.as_deref().unwrap_or(node.region), crash).await;
+            }
+        };
+        join(fault, conversion).await;
     }
-}
-
-/// Runs `work`, and injects the crash if a node logs `message` with its step meanwhile.
-pub async fn with_crash<T>(
-    cluster: &Cluster,
-    message: &str,
-    counter: &str,
-    crash: Option<&Crash>,
-    work: impl Future<Output = T>,
-) -> T {
-    let finished = SetOnce::<()>::new();
-    let work = async {
-        let output = work.await;
-        finished.set(()).expect("the work finishes once");
-        output
-    };
-    let fault = async {
-        let Some(crash) = crash else { return };
-        if let Some(region) = wait_for_step(cluster, message, &crash.after_step, &finished).await {
-            cluster.count(format!("{counter} crashed once {}", crash.after_step));
-            crash_region(cluster, crash.region.as_deref().unwrap_or(region), crash).await;
-        }
-    };
-    join(fault, work).await.1
 }
 
 async fn convert(cluster: &Cluster, home: &str, to: Target) {
@@ -136,37 +124,34 @@ async fn retry(
     cluster.count(format!("conversion: to {to:?} finished"));
 }
 
-/// Returns the region that next logs `step`, or `None` if the work finishes without it.
-async fn wait_for_step(
-    cluster: &Cluster,
+/// Returns the node that next logs `message` with `step`, or `None` if the work finishes without it.
+pub async fn wait_for_step<'a>(
+    cluster: &'a Cluster,
     message: &str,
     step: &str,
     finished: &SetOnce<()>,
-) -> Option<&'static str> {
+) -> Option<&'a Node> {
     let mut logs = Vec::new();
     for node in &cluster.nodes {
         let mut log = File::open(node.log_path()).expect("every node has started");
         log.seek(SeekFrom::End(0)).expect("a log is a regular file");
-        logs.push((node.region, log));
+        logs.push((node, log));
     }
     while !finished.initialized() {
         sleep(LOG_POLL_INTERVAL).await;
-        for (region, log) in &mut logs {
+        for (node, log) in &mut logs {
             let mut text = String::new();
             log.read_to_string(&mut text).expect("a log is text");
             if text.lines().any(|line| line.contains(message) && line.contains(step)) {
-                return Some(*region);
+                return Some(*node);
             }
         }
     }
     None
 }
 
-async fn crash_region(cluster: &Cluster, region: &str, crash: &Crash) {
+pub async fn crash_region(cluster: &Cluster, region: &str, crash: &Crash) {
     cluster.add_to_timeline(format_args!("{region} crashes: {crash:?}"));
-    if cluster.plan.regions > 1 {
-        cluster.possible_forced_failovers.update(|count| count + 1);
-    }
     for node in cluster.nodes_in(region) {
         node.holds.update(|holds| holds + 1);
         node.was_told_to_stop.set(true);

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use futures::future::{join, join_all, try_join_all};
+use futures::future::{join, join_all, try_join, try_join_all};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
@@ -69,9 +69,10 @@ async fn run_plan(cluster: &Rc<Cluster>) -> Result<(), Violation> {
             }
         };
         let steps = crate::conversions::run_with(cluster, Box::pin(steps));
-        let steps = join(steps, Box::pin(crate::moves::run(cluster)));
         let steps = Box::pin(join(steps, bucket_server::run_faults(cluster)));
-        tokio::join!(steps, sleep(Duration::from_millis(FAULT_PERIOD_MS)));
+        let steps =
+            async { Ok::<_, Violation>(tokio::join!(steps, sleep(Duration::from_millis(FAULT_PERIOD_MS)))) };
+        try_join(steps, Box::pin(crate::moves::run(cluster))).await?;
         cluster.add_to_timeline("all faults have ended");
         cluster.healed_at.set(Instant::now()).expect("the faults end once");
         Ok(())

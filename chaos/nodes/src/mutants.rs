@@ -5,6 +5,7 @@ use std::num::NonZero;
 use meridian_sdk::types::mutant::NodeMutant::{self, *};
 
 use crate::plan::Workload::{self, *};
+use crate::plan::moves::FIRST_MOVING_SEED;
 use crate::plan::storage::StorageOptions;
 use crate::plan::{Action, Plan};
 use crate::run::{Error, Options, Run};
@@ -68,7 +69,8 @@ impl Hunt {
     }
 
     fn catch(&self, mutant: NodeMutant, workload: Workload, texts: &[&str]) -> Result<bool, Error> {
-        let plans = (self.from..=u64::MAX).map(Plan::from_seed).filter(|plan| {
+        let first_seed = if texts.contains(&"only moves") { FIRST_MOVING_SEED } else { 0 };
+        let plans = (self.from.max(first_seed)..=u64::MAX).map(Plan::from_seed).filter(|plan| {
             matches!(plan.workloads[..], [(only, _)] if only == workload)
                 // Damage can cause the same failures as a mutant.
                 && !plan.has(Action::Corrupt)

@@ -66,9 +66,9 @@ pub struct Plan {
     pub zones: Option<ZoneOptions>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conversions: Option<conversions::Conversions>,
-    /// A plan without workloads measures the idle cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<moves::StreamMove>,
+    /// A plan without workloads measures the idle cluster.
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
     /// The name of a deliberate bug. A seed never sets it.
@@ -279,7 +279,7 @@ impl Plan {
             && plan.steps.iter().any(|step| step.action.is_failover())
             && random.random_bool(0.8);
         if plan.is_converting_seed() {
-            return plan.with_conversions(random);
+            return plan.with_conversions(random).with_moves();
         }
         if seed % 5 >= 3 && plan.can_survive() {
             plan.add_survival(random);
@@ -303,8 +303,7 @@ impl Plan {
                 [Workload::DryRuns, Workload::ErrorTexts].map(|workload| (workload, StreamKind::Regional)),
             );
         }
-        plan.add_moves();
-        plan
+        plan.with_moves()
     }
 
     /// A restricted stream needs its regions to return intact, and a backup of the cluster would include it.
@@ -540,6 +539,7 @@ impl fmt::Display for Plan {
             (self.majority_lease, "majority lease"),
             (self.survives, "survives"),
             (self.balancing, "balancing"),
+            (self.has_only_moves(), "only moves"),
         ];
         options
             .into_iter()
@@ -549,6 +549,9 @@ impl fmt::Display for Plan {
         self.tiering.iter().try_for_each(|options| write!(f, ", {options}"))?;
         self.zones.iter().try_for_each(|options| write!(f, ", {options}"))?;
         self.conversions.iter().try_for_each(|conversions| write!(f, ", {conversions}"))?;
+        if !self.moves.is_empty() {
+            write!(f, ", {} stream moves", self.moves.len())?;
+        }
         self.moves.iter().try_for_each(|planned| write!(f, ", {planned}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))

@@ -93,18 +93,20 @@ impl<'a> Writer<'a> {
         Self::create_in(context, workload, None).await
     }
 
-    /// Like [`Self::create`], but can restrict the stream to one region.
+    /// Like [`Self::create`], but can restrict the stream to a comma-separated list of regions.
     pub async fn create_in(
         context: &'a Context,
         workload: &'static str,
-        only_region: Option<&str>,
+        regions: Option<&str>,
     ) -> Result<Self, Violation> {
-        let flags = only_region.map(|region| format!("--regions {region}")).unwrap_or_default();
+        let flags = regions.map(|list| format!("--regions {list}")).unwrap_or_default();
         let stream = context.create_stream_with(workload, rand::random_range(1..=3), &flags).await?;
         context.allow_growth(&stream);
         let (mut clients, mut publishers) = (BTreeMap::new(), BTreeMap::new());
-        for &region in
-            context.regions().iter().filter(|&&region| only_region.is_none_or(|only| only == region))
+        for &region in context
+            .regions()
+            .iter()
+            .filter(|&&region| regions.is_none_or(|list| list.split(',').any(|name| name == region)))
         {
             let client = context.client(region);
             let publisher =

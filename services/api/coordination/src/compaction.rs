@@ -9,6 +9,7 @@ use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
 use meridian_types::StreamId;
 
+use super::content_key::stream_of_key_row;
 use super::domain_terms::stored_domain_term;
 use super::stored::{GroupId, ROW_KIND_GROUP, decode_group};
 
@@ -24,6 +25,8 @@ pub struct CompactionPlan {
     deleted_groups: BTreeSet<GroupId>,
     /// The deleted streams that have seals or partition barriers.
     deleted_streams: BTreeSet<StreamId>,
+    streams_with_keys: BTreeSet<StreamId>,
+    streams_with_dropped_keys: BTreeSet<StreamId>,
     total_rows: usize,
     retained_rows: usize,
 }
@@ -47,7 +50,18 @@ impl CompactionPlan {
         {
             self.deleted_streams.insert(stream);
         }
+        self.streams_with_keys.extend(stream_of_key_row(&row.key));
         self.retained_rows += usize::from(self.retains(row));
+    }
+
+    /// Returns the streams that have a content key.
+    pub fn streams_with_keys(&self) -> Vec<StreamId> {
+        self.streams_with_keys.iter().copied().collect()
+    }
+
+    /// Removes a stream's content keys, however few other rows are obsolete.
+    pub fn drop_keys(&mut self, stream: StreamId) {
+        self.streams_with_dropped_keys.insert(stream);
     }
 
     /// Returns the groups that have a tombstone.
@@ -63,6 +77,9 @@ impl CompactionPlan {
 
     /// Whether enough state rows are obsolete to justify rewriting all the live ones.
     pub fn should_compact(&self) -> bool {
+        if !self.streams_with_dropped_keys.is_empty() {
+            return true;
+        }
         let obsolete_rows = self.total_rows - self.retained_rows;
         obsolete_rows >= MIN_OBSOLETE_ROWS_TO_COMPACT
             && obsolete_rows * MAX_TOTAL_TO_OBSOLETE_ROW_RATIO >= self.total_rows
@@ -82,6 +99,9 @@ impl CompactionPlan {
     pub fn retains(&self, row: &StateRow) -> bool {
         if row.value.is_empty() || row.purge_through_seq().is_some() {
             return false;
+        }
+        if let Some(stream) = stream_of_key_row(&row.key) {
+            return !self.streams_with_dropped_keys.contains(&stream);
         }
         match GroupId::parse_row_key(&row.key) {
             Some((kind, id)) => {
@@ -174,6 +194,19 @@ mod tests {
         let expected = [Some(rows[0].clone()), None, Some(tombstone.clone())];
         assert_eq!(rows.map(|row| plan.rewrite(row)), expected);
         assert_eq!(plan.rewrite(tombstone), None);
+    }
+
+    #[test]
+    fn one_dropped_content_key_causes_a_compaction() {
+        let key = crate::content_key::ContentKey::new([1; 8], [2; 32]);
+        let mut rows = [key.to_row(StreamId(1)), key.to_row(DELETED_STREAM)];
+        let mut plan = build_plan(&mut rows);
+        assert_eq!(
+            (plan.streams_with_keys(), plan.should_compact()),
+            (vec![StreamId(1), DELETED_STREAM], false)
+        );
+        plan.drop_keys(DELETED_STREAM);
+        assert!(plan.should_compact() && plan.retains(&rows[0]) && !plan.retains(&rows[1]));
     }
 
     #[test]

@@ -31,6 +31,12 @@ pub fn content_key_prefix(stream: StreamId) -> Vec<u8> {
     [&CONTENT_KEY_ROW_PREFIX[..], &stream.0.to_be_bytes()[..]].concat()
 }
 
+/// Returns `None` unless `row_key` is a [`ContentKeyId::row_key`].
+pub fn stream_of_key_row(row_key: &[u8]) -> Option<StreamId> {
+    let (stream, id) = row_key.strip_prefix(&CONTENT_KEY_ROW_PREFIX[..])?.split_first_chunk::<8>()?;
+    (id.len() == KEY_ID_BYTES).then(|| StreamId(u64::from_be_bytes(*stream)))
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ContentKeyId([u8; KEY_ID_BYTES]);
 

@@ -1,11 +1,13 @@
-//! Finds users' content that is stored in group state without a content key, for `meridian verify`.
+//! Finds and encrypts users' content that is stored in group state without a content key.
+
+use std::collections::BTreeMap;
 
 use meridian_storage::StateRow;
 use meridian_types::{StreamId, TenantId};
 use meridian_wire::{Message as _, v1};
 
 use crate::commit_journal::{JOURNAL_KEY_PREFIX, journal_key_prefix};
-use crate::content_key::{client_metadata, key_id_of_note};
+use crate::content_key::{ContentKey, client_metadata, key_id_of_note};
 use crate::stored::{GroupId, tenant_jobs_key_prefix, tenant_positions_key_prefix};
 use crate::transactions::TRANSACTION_KEY_PREFIX;
 
@@ -20,48 +22,94 @@ pub fn content_row_prefixes(tenant: TenantId) -> [Vec<u8>; 4] {
     ]
 }
 
-/// Whether a row with one of the [`content_row_prefixes`] has a readable error text, key hash or commit metadata of
-/// `stream`. Rows of earlier terms and deleted groups count, because they are still stored.
-pub fn has_unencrypted_content(row: &StateRow, stream: StreamId) -> bool {
-    let is_readable = |note: &str| !client_metadata(note).is_empty() && key_id_of_note(note).is_none();
-    let has_readable_note = |lanes: &[v1::CommittedLane]| {
-        lanes.iter().any(|position| {
-            position.lane.is_some_and(|lane| lane.stream_id == stream.0) && is_readable(&position.note)
-        })
-    };
+/// Readable content in a row.
+enum Content<'a> {
+    Note(&'a mut String),
+    Jobs(&'a mut v1::StoredJobs),
+}
+
+/// Returns whether it has changed the content.
+type ContentVisitor<'a> = &'a mut dyn FnMut(StreamId, Content<'_>) -> bool;
+
+fn visit_note(stream: StreamId, note: &mut String, visit: ContentVisitor<'_>) -> bool {
+    !client_metadata(note).is_empty() && key_id_of_note(note).is_none() && visit(stream, Content::Note(note))
+}
+
+fn visit_lanes<'a>(
+    lanes: impl Iterator<Item = &'a mut v1::CommittedLane>,
+    visit: ContentVisitor<'_>,
+) -> bool {
+    let mut has_changed = false;
+    for position in lanes {
+        let stream = StreamId(position.lane.unwrap_or_default().stream_id);
+        has_changed |= visit_note(stream, &mut position.note, visit);
+    }
+    has_changed
+}
+
+/// Visits the readable content of a row of any kind, and returns the row's new value if that has changed.
+fn visit_content(row: &StateRow, visit: ContentVisitor<'_>) -> Option<Vec<u8>> {
     let value = &row.value[..];
     if row.key.starts_with(&TRANSACTION_KEY_PREFIX) {
-        let transaction = v1::StoredTransaction::decode(value).unwrap_or_default();
-        return transaction.positions.iter().any(|positions| has_readable_note(&positions.lanes));
+        let mut transaction = v1::StoredTransaction::decode(value).ok()?;
+        let lanes = transaction.positions.iter_mut().flat_map(|positions| &mut positions.lanes);
+        return visit_lanes(lanes, visit).then(|| transaction.encode_to_vec());
     }
     if row.key.starts_with(&JOURNAL_KEY_PREFIX) {
-        let record = v1::CommitRecord::decode(value).unwrap_or_default();
-        return record
-            .parts
-            .iter()
-            .flat_map(|part| part.positions.values())
-            .any(|commit| has_readable_note(&commit.lanes));
+        let mut record = v1::CommitRecord::decode(value).ok()?;
+        let commits = record.parts.iter_mut().flat_map(|part| part.positions.values_mut());
+        return visit_lanes(commits.flat_map(|commit| &mut commit.lanes), visit)
+            .then(|| record.encode_to_vec());
     }
-    let Some((_, id)) = GroupId::parse_row_key(&row.key).filter(|(_, id)| id.stream == stream) else {
-        return false;
-    };
+    let (_, id) = GroupId::parse_row_key(&row.key)?;
     if row.key.starts_with(&id.jobs_key_prefix()) {
-        let page = v1::StoredJobs::decode(value).unwrap_or_default();
-        return page.jobs.iter().any(|job| job.key.is_some() || !job.reason.is_empty());
+        let mut page = v1::StoredJobs::decode(value).ok()?;
+        let is_readable = page.jobs.iter().any(|job| job.key.is_some() || !job.reason.is_empty());
+        return (is_readable && visit(id.stream, Content::Jobs(&mut page))).then(|| page.encode_to_vec());
     }
-    let positions = v1::StoredPositions::decode(value).unwrap_or_default();
-    positions.lanes.iter().any(|position| is_readable(&position.note))
-        || positions.history.is_some_and(|history| has_readable_note(&history.base))
+    if !row.key.starts_with(&id.positions_key_prefix()) {
+        return None;
+    }
+    let mut positions = v1::StoredPositions::decode(value).ok()?;
+    let mut has_changed =
+        visit_lanes(positions.history.iter_mut().flat_map(|history| &mut history.base), visit);
+    for position in &mut positions.lanes {
+        has_changed |= visit_note(id.stream, &mut position.note, visit);
+    }
+    has_changed.then(|| positions.encode_to_vec())
+}
+
+/// Whether a row has a readable error text, key hash or commit metadata of `stream`. Rows of earlier terms and deleted
+/// groups count, because they are still stored.
+pub fn has_unencrypted_content(row: &StateRow, stream: StreamId) -> bool {
+    visit_content(row, &mut |owner, _| owner == stream).is_some()
+}
+
+/// Encrypts a row's readable content of the streams in `keys`, and returns whether there was any.
+pub fn encrypt_row(row: &mut StateRow, keys: &BTreeMap<StreamId, ContentKey>) -> bool {
+    if keys.is_empty() {
+        return false;
+    }
+    let encrypted = visit_content(row, &mut |stream, content| {
+        let Some(key) = keys.get(&stream) else { return false };
+        match content {
+            Content::Note(note) => key.encrypt_note(note),
+            Content::Jobs(page) => key.encrypt_jobs(page),
+        }
+        true
+    });
+    let Some(value) = encrypted else { return false };
+    row.value = value.into();
+    true
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::content_key::ContentKey;
     use crate::stored::encode_row;
 
     #[test]
-    fn finds_readable_metadata_in_every_kind_of_row() {
+    fn finds_and_encrypts_readable_metadata_in_every_kind_of_row() {
         let id = GroupId { tenant: TenantId(1), name: "mails".into(), stream: StreamId(2) };
         let mut encrypted = "secret".to_owned();
         ContentKey::new([1; 8], [2; 32]).encrypt_note(&mut encrypted);
@@ -74,7 +122,7 @@ mod tests {
             let mut part = v1::CommitPart::default();
             part.positions.insert(0, v1::PartitionCommit { lanes, ..Default::default() });
             let [_, _, transaction_key, journal_key] = content_row_prefixes(id.tenant);
-            for row in [
+            for mut row in [
                 encode_row(
                     id.positions_key_prefix(),
                     &v1::StoredPositions { lanes: vec![position], ..Default::default() },
@@ -85,6 +133,10 @@ mod tests {
             ] {
                 assert_eq!(has_unencrypted_content(&row, id.stream), is_readable, "{row:?}");
                 assert!(!has_unencrypted_content(&row, StreamId(3)));
+                let keys_of = |stream| BTreeMap::from([(stream, ContentKey::new([3; 8], [4; 32]))]);
+                assert!(!encrypt_row(&mut row, &keys_of(StreamId(3))));
+                assert_eq!(encrypt_row(&mut row, &keys_of(id.stream)), is_readable);
+                assert!(!row.value.windows(6).any(|text| text == b"secret"), "{row:?}");
             }
         }
     }

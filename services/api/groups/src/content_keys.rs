@@ -13,12 +13,13 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
+use meridian_coordination::compaction::CompactionPlan;
 use meridian_coordination::content_key::{
     ContentKey, ContentKeyId, client_metadata, content_key_prefix, decrypt_note, key_id_of_note,
 };
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::unencrypted::{content_row_prefixes, has_unencrypted_content};
-use meridian_metadata::catalog::{FeatureLevel, ShardSetMembership, StreamRow};
+use meridian_metadata::catalog::{Catalog, FeatureLevel, ShardSetMembership, StreamRow};
 use meridian_reads::generations::{ReadGeneration, moved_error};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, scan_rows_on};
 use meridian_reads::residency::{first_shard_in_range, stores_stream};
@@ -118,7 +119,7 @@ fn is_active_member(manager: &GroupManager, region: RegionId, no: ShardNo) -> bo
 
 /// Has the stream's other regions commit a new key, and returns whether any did. Mirroring alone could deliver the
 /// group's rows long before the key, which waits behind the stream's events.
-async fn copy_to_other_regions(
+pub(crate) async fn copy_to_other_regions(
     manager: &GroupManager,
     id: &GroupId,
     shard: ShardId,
@@ -140,6 +141,13 @@ async fn copy_to_other_regions(
     answers.iter().any(|answer| matches!(answer, Ok(Some(Answer::ContentKey(_)))))
 }
 
+/// A stream's settings name its regions before it has moved to shards that keep a key in them.
+pub(crate) fn encrypts_content(catalog: &Catalog, stream: &StreamRow) -> bool {
+    !stream.settings.regions.is_empty()
+        && catalog.has_feature_level(FeatureLevel::V0_4)
+        && catalog.shard_set_of(stream).is_some_and(|set| set.regions.is_some())
+}
+
 /// Returns the key for a group's new content, or `None` if that content is stored unencrypted.
 pub(crate) fn encryption_key<'a>(
     manager: &'a GroupManager,
@@ -150,7 +158,7 @@ pub(crate) fn encryption_key<'a>(
         let Some(stream) = catalog.stream(id.stream) else {
             return if catalog.is_stream_deleted(id.stream) { Ok(None) } else { Err(not_leader_error()) };
         };
-        if stream.settings.regions.is_empty() || !catalog.has_feature_level(FeatureLevel::V0_4) {
+        if !encrypts_content(&catalog, stream) {
             return Ok(None);
         }
         manager.check_stores_stream(stream)?;
@@ -267,6 +275,29 @@ async fn find_key_row(
 
 pub(crate) fn key_id_of_job_row(row: &StateRow) -> Option<ContentKeyId> {
     ContentKeyId::of_ciphertext(&v1::StoredJobs::decode(&row.value[..]).ok()?.encrypted_content)
+}
+
+/// Makes a compaction of `shard` drop the keys of streams that were deleted, or have moved to other shards.
+pub(crate) async fn drop_unused_keys(
+    manager: &GroupManager,
+    shard: ShardId,
+    plan: &mut CompactionPlan,
+) -> Result<(), ApiError> {
+    let is_unused = |stream: &StreamId| {
+        let catalog = manager.catalog().state();
+        let moves = catalog.moves();
+        catalog.stream(*stream).is_none_or(|row| {
+            row.first_shard() != shard.no
+                && moves.get(row.id).is_none_or(|pending| pending.target_set() != shard.no)
+                && moves.cleanup(row.id).is_none_or(|cleanup| cleanup.kept_generations.is_empty())
+        })
+    };
+    if plan.streams_with_keys().iter().any(is_unused) {
+        // An earlier leader may have stored a key for a stream or a move that this node does not know yet.
+        Box::pin(manager.catalog().read_barrier(REMOTE_KEY_TIMEOUT)).await.map_err(|_| not_leader_error())?;
+        plan.streams_with_keys().into_iter().filter(is_unused).for_each(|stream| plan.drop_keys(stream));
+    }
+    Ok(())
 }
 
 /// Whether this region has left a stream.

@@ -25,7 +25,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(45);
 /// Lets a restarted region mirror anything that another one still offers.
 const RESYNC_TIME: Duration = Duration::from_secs(5);
 /// This many streams with equal regions get their own shards. Further ones share a pool.
-const UNPOOLED_STREAM_COUNT: usize = 2;
+const UNPOOLED_STREAM_COUNT: usize = 4;
 
 struct Restriction<'a> {
     context: &'a Context,

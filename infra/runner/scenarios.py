@@ -91,6 +91,7 @@ CHAOS_PARTS = {
     "failover": ["one_order::"],
     "upgrade": ["upgrade::"],
     "zones": ["zones::"],
+    "busy": ["busy_streams::"],
     "machines": ["cluster::", "disks::", "network::", "short::", "partitions_and_clocks::"],
     "storage": ["damage::", "full_disk::", "gaps::", "identity::", "restored::", "settling_kills::"],
     "other": ["."],
@@ -104,6 +105,7 @@ NODE_SIMULATION_PARTS = {
     "tiering": ["tiering_"],
     "placement": ["zones_", "balancing_"],
     "conversions": ["conversions_"],
+    "moves": ["moves_"],
     "nodes": ["."],
 }
 
@@ -217,7 +219,7 @@ ROTATION = [
     chaos("zones", *DATA_PATH),
     chaos("other", "infra/observability/*", *SERVER),
     simulation("coverage"),
-    *map(node_simulation, ["tiering", "placement", "conversions"]),
+    *map(node_simulation, ["tiering", "placement", "conversions", "moves"]),
     *map(model, ["ordered-1", "regional-1", "regional-3", "home-3"]),
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),
@@ -249,6 +251,7 @@ ON_DEMAND = [
     model("ordered-3"),
     kafka_clients("changelog", "services/api/compaction/*", "services/api/tiering/*", "services/api/reads/*"),
     kafka_clients("zones", "services/api/reads/*", "services/replication/region/src/*"),
+    chaos("busy", "services/api/admin/src/operate/busy_streams*", "services/replication/driver/*"),
     kafka_clients("connect", "services/tools/import/*"),
     *map(tiering, ["capacity", "combinations", "faults", "healing", "lifecycle", "ordered", "recovery"]),
     simulation("mutants"),

@@ -2,6 +2,7 @@
 
 mod any_node;
 mod backpressure;
+mod busy_streams;
 mod damage;
 mod durability;
 mod elastic;

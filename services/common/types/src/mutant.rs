@@ -177,6 +177,10 @@ pub enum NodeMutant {
     AbortedEventSupersedes,
     /// A node applies the local retention to events that are not in the bucket yet.
     EvictBeforeUpload,
+    /// A stream switches to its copy without the events that were published since the previous round.
+    SwitchWithoutTail,
+    /// A node confirms the cleanup of a move without purging the old copy from its files.
+    OldCopyNotPurged,
 }
 
 impl NodeMutant {

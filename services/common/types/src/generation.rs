@@ -13,7 +13,9 @@ use crate::{Lane, Origin, Partition};
 
 const GENERATION_SHIFT: u32 = 11;
 const ADOPTION_SHIFT: u32 = 25;
+/// Limit on the copies that a stream can start in its lifetime.
 pub const MAX_GENERATION: u32 = (1 << (ADOPTION_SHIFT - GENERATION_SHIFT)) - 1;
+/// Limit on the origins that have a custodian in one generation.
 pub const MAX_ADOPTED_ORIGINS: usize = (1 << (u32::BITS - ADOPTION_SHIFT)) - 1;
 const _: () = assert!(crate::home::ORDER_PARTITION.0 < 1 << GENERATION_SHIFT);
 

@@ -91,6 +91,8 @@ pub(crate) struct VolumeCleaner {
     pub writer: WriterHandle,
     pub retention_lookup: RetentionLookup,
     oldest_event_cache: OldestEventTimeCache,
+    /// The discarded copies whose metadata this process has erased, with their ends at that time.
+    erased_copy_ends: HashMap<Lane, Offset>,
     disk_pressure: DiskPressureHandler,
     /// The volume files that are compacted but not yet released. Maps each file's number to the number of its last
     /// write round (one write and fsync).
@@ -144,6 +146,7 @@ impl VolumeCleaner {
             writer,
             retention_lookup,
             oldest_event_cache,
+            erased_copy_ends: HashMap::new(),
             disk_pressure,
             last_write_round_by_compacted_file,
             files_to_compact,
@@ -322,12 +325,19 @@ impl VolumeCleaner {
     /// Deletes expired events from all lanes, and evicts uploaded ones. Returns the bytes that remain in them.
     fn trim_expired(&mut self, now: Timestamp, report: &mut CleanupReport) -> Result<u64, CompactionError> {
         let mut live_bytes: u64 = 0;
-        let (mut new_starts, mut evictions) = (Vec::new(), Vec::new());
+        let (mut new_starts, mut evictions, mut discarded) = (Vec::new(), Vec::new(), Vec::new());
         let (mut current_stream, mut stream_retention) = (None, None);
         let reader = self.reader.clone();
         for row in reader.index().iter_lanes() {
             let (lane, state) = row?;
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
+            if reader.is_discarded(lane) {
+                if self.erased_copy_ends.insert(lane, state.end_offset) != Some(state.end_offset) {
+                    reader.index().erase_lane_metadata(lane)?;
+                }
+                discarded.extend((state.start_offset < state.end_offset).then_some((lane, state.end_offset)));
+                continue;
+            }
             if state.start_offset == state.end_offset {
                 continue;
             }
@@ -356,17 +366,19 @@ impl VolumeCleaner {
         if !self.writer.is_disk_full() {
             record_expiries(&self.reader, &new_starts)?;
         }
-        if !record_lane_starts(&self.reader, &self.writer, new_starts.iter().chain(&evictions).copied())? {
+        let all_starts = new_starts.iter().chain(&evictions).chain(&discarded).copied();
+        if !record_lane_starts(&self.reader, &self.writer, all_starts)? {
             return Ok(live_bytes);
+        }
+        // The stream has not lost these events, so the report omits them.
+        for (lane, end) in discarded {
+            live_bytes =
+                live_bytes.saturating_sub(trim_lane_before(&self.reader, lane, end, now)?.removed_bytes);
         }
         for (lane, new_start) in new_starts {
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;
             report.deleted_events +=
-                if lane.partition.logical() == ORDER_PARTITION || reader.is_discarded(lane) {
-                    0
-                } else {
-                    trim_result.removed_events
-                };
+                if lane.partition.logical() == ORDER_PARTITION { 0 } else { trim_result.removed_events };
             report.deleted_bytes += trim_result.removed_bytes;
             live_bytes = live_bytes.saturating_sub(trim_result.removed_bytes);
         }

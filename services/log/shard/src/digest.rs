@@ -375,7 +375,10 @@ mod tests {
                 end_offset: Offset(3),
                 hashes_batches_only: false,
             };
-            let mut state = RangeDigestState { compact_before: Offset(3), ..RangeDigestState::new(range) };
+            let mut state = RangeDigestState {
+                compact_before: Offset(3),
+                ..RangeDigestState::new(range, Lane::default())
+            };
             match frame {
                 Some(frame) => state.add_frame(&frame).unwrap(),
                 None => state.count_hole(Offset(0), Offset(9)),

@@ -56,6 +56,8 @@ pub(crate) fn erase_from_index(
 #[derive(Default)]
 pub(crate) struct FilesToPurge {
     pub files: Vec<u64>,
+    /// False if the files are listed only because they could not be scanned completely.
+    pub has_erased_frames: bool,
     /// A sealed file whose headers or records are corrupt. Compaction cannot list all of its entries, so it cannot tell
     /// whether the file holds frames of the erased shards, or data that is still needed.
     pub corrupt_file: Option<u64>,
@@ -85,7 +87,10 @@ pub(crate) fn find_files_to_purge(
                 later_file.is_none_or(|(later, first_round)| later != file + 1 || first_round == next_round)
             });
             later_file = scanned.header.as_ref().ok().map(|header| (file, header.first_round_number));
-            if !is_complete || scanned.rounds.iter().flat_map(|round| &round.entries).any(is_erased_frame) {
+            let has_erased_frames =
+                scanned.rounds.iter().flat_map(|round| &round.entries).any(is_erased_frame);
+            found.has_erased_frames |= has_erased_frames;
+            if !is_complete || has_erased_frames {
                 found.files.push(file);
             }
             if !is_complete && file >= active_file {

@@ -33,6 +33,8 @@ pub(crate) enum ShardRequest {
     /// The result of a producer lookup. `None` if it failed.
     ProducerLookedUp(ProducerKey, LookupContext, Option<Vec<LaneProducerState>>),
     AppendCopy(Lane, Vec<Frame>, Box<dyn PublishReply>),
+    /// Has the stream's write revision.
+    StoreCopiedRows(TenantId, StreamId, u64, Bytes, Box<dyn PublishReply>),
     SealLanes(StreamId, u32),
     FenceEra(StreamId, u32),
     /// The result of a barrier request. `None` if it failed.
@@ -124,6 +126,24 @@ impl ShardHandle {
     ) -> Result<PublishAck, PublishError> {
         let (reply, response) = oneshot::channel();
         let request = ShardRequest::StoreStateRows(tenant, payload, Box::new(reply));
+        self.requests.send(request).await.map_err(|_| PublishError::NodeStopping)?;
+        response.await.map_err(|_| PublishError::NodeStopping)?.map_err(PublishError::from)
+    }
+
+    /// Like [`Self::store_state_rows`], for the rows of a move. They are stored only while the stream has `write_revision`,
+    /// so that a delayed step cannot overwrite the rows of a later one.
+    ///
+    /// # Errors
+    /// [`PublishError`].
+    pub async fn store_copied_rows(
+        &self,
+        tenant: TenantId,
+        stream: StreamId,
+        write_revision: u64,
+        payload: Bytes,
+    ) -> Result<PublishAck, PublishError> {
+        let (reply, response) = oneshot::channel::<Result<PublishAck, PublishRejection>>();
+        let request = ShardRequest::StoreCopiedRows(tenant, stream, write_revision, payload, Box::new(reply));
         self.requests.send(request).await.map_err(|_| PublishError::NodeStopping)?;
         response.await.map_err(|_| PublishError::NodeStopping)?.map_err(PublishError::from)
     }

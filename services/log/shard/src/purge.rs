@@ -48,6 +48,7 @@ impl ShardHost {
     /// have received all frames of those generations. Otherwise like [`Self::purge_erased_shards`].
     pub async fn purge_discarded_copies(&self, streams: BTreeSet<StreamId>) -> io::Result<Option<u64>> {
         loop {
+            self.wait_until_copies_deleted(&streams).await?;
             let (reader, streams) = (self.reader(), streams.clone());
             let find_files = move || {
                 erase::find_files_to_purge(reader.volume(), |header| {
@@ -57,8 +58,8 @@ impl ShardHost {
                 })
             };
             let found = tokio::task::spawn_blocking(find_files).await??;
-            // Scan again afterwards, because compaction moves the frames that retention has not deleted yet.
-            let is_clean = found.files.is_empty();
+            // Scan again afterwards, because a frame that was applied or repaired meanwhile can be in a newer file.
+            let is_clean = !found.has_erased_frames;
             let corrupt_file = self.purge_files(found).await?;
             if is_clean || corrupt_file.is_some() {
                 return Ok(corrupt_file);
@@ -66,8 +67,33 @@ impl ShardHost {
         }
     }
 
+    /// Until the copies are deleted from the index, compaction can move their frames to a file that a scan has passed.
+    async fn wait_until_copies_deleted(&self, streams: &BTreeSet<StreamId>) -> io::Result<()> {
+        let (mut delay, max_delay) = PURGE_POLL_DELAY_BOUNDS;
+        loop {
+            let (reader, streams) = (self.reader(), streams.clone());
+            let are_deleted = move || -> io::Result<bool> {
+                for stream in streams {
+                    let lanes = reader.index().lanes_of(stream).map_err(io::Error::other)?;
+                    if lanes.iter().any(|(lane, state)| {
+                        state.start_offset < state.end_offset && reader.is_discarded(*lane)
+                    }) {
+                        return Ok(false);
+                    }
+                }
+                Ok(true)
+            };
+            if tokio::task::spawn_blocking(are_deleted).await?? {
+                return Ok(());
+            }
+            self.trigger_cleanup();
+            tokio::time::sleep(delay).await;
+            delay = max_delay.min(delay * 2);
+        }
+    }
+
     async fn purge_files(&self, found: erase::FilesToPurge) -> io::Result<Option<u64>> {
-        let erase::FilesToPurge { files, corrupt_file, possibly_corrupt_file } = found;
+        let erase::FilesToPurge { files, corrupt_file, possibly_corrupt_file, .. } = found;
         let remaining_files = || -> Vec<u64> {
             let existing = self.shared.volume.file_numbers_and_lengths().into_iter().map(|(file, _)| file);
             existing.filter(|file| files.contains(file)).collect()

@@ -14,6 +14,7 @@ use std::time::Duration;
 use meridian_storage::index::{DeadBytes, LaneState};
 use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
 use meridian_storage::{FRAME_HEADER_BYTES, FrameHeader};
+use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, StreamId, Timestamp};
 
@@ -55,11 +56,10 @@ impl LaneRetention {
     fn has_trimmed_history(
         &self,
         reader: &LogReader,
-        lane: Lane,
+        (lane, logical): (Lane, Lane),
         state: &LaneState,
     ) -> Result<bool, ReadError> {
-        let anchor = reader.logical_lane(lane).and_then(|logical| self.trim_anchors.get(&logical));
-        let Some(&(offset, hlc)) = anchor else { return Ok(true) };
+        let Some(&(offset, hlc)) = self.trim_anchors.get(&logical) else { return Ok(true) };
         // An event before the anchor can be newer than the anchor only if it was written after a rollback.
         let is_older_up_to = |end: Offset| -> Result<bool, ReadError> {
             let last = readable_header(reader.header_at_offset(lane, Offset(end.0.saturating_sub(1))))?;
@@ -75,6 +75,21 @@ impl LaneRetention {
             Some(header) if offset >= header.previous_end() => is_older_up_to(header.previous_end()),
             _ => Ok(true),
         }
+    }
+
+    /// Returns the first offset of a stored lane that the stream's explicit trims keep.
+    fn trimmed_start(
+        &self,
+        reader: &LogReader,
+        (lane, logical): (Lane, Lane),
+        state: &LaneState,
+    ) -> Result<Offset, ReadError> {
+        let Some(cursor) = &self.trim_cursor else { return Ok(state.start_offset) };
+        let offset = cursor.next(logical.origin, logical.partition);
+        let is_due = offset > state.start_offset
+            && (offset <= reader.index().deletions().deleted_before(lane)
+                || self.has_trimmed_history(&reader.stored(), (lane, logical), state)?);
+        Ok(if is_due { offset.min(state.end_offset) } else { state.start_offset })
     }
 
     /// Returns the first offset of `lane` that the retention settings keep.
@@ -105,12 +120,21 @@ impl LaneRetention {
         state: &LaneState,
         now: Timestamp,
     ) -> Result<Range<Offset>, ReadError> {
-        if self.is_deleted || reader.is_discarded(lane) {
+        if self.is_deleted {
             return Ok(state.end_offset..state.end_offset);
         }
         let mut start_offset = state.start_offset;
-        // A copy that is not active yet keeps all of its events.
-        let Some(logical) = reader.logical_lane(lane) else { return Ok(start_offset..start_offset) };
+        let Some(logical) = reader.logical_lane(lane) else {
+            // Regions with a longer retention need an inactive copy's expired events, so only trims apply to it.
+            if self.trim_cursor.is_some()
+                && lane.partition.logical() != ORDER_PARTITION
+                && let Some(first) = reader.stored().first_header_from(lane, start_offset)?
+                && first.stored_lane() == lane
+            {
+                start_offset = self.trimmed_start(reader, (lane, first.lane()), state)?;
+            }
+            return Ok(start_offset..start_offset);
+        };
         if logical.partition == ORDER_PARTITION {
             let holds = reader.retention_holds();
             let Some((needed_from, stored_at)) = holds.take_order_lane_trim_limit(logical) else {
@@ -119,15 +143,7 @@ impl LaneRetention {
             let older_end = first_offset_after_time(reader, lane, state, start_offset, stored_at)?;
             return Ok(start_offset..needed_from.min(older_end).max(start_offset));
         }
-        if let Some(trim_cursor) = &self.trim_cursor
-            && trim_cursor.next(logical.origin, logical.partition) > start_offset
-            && (trim_cursor.next(logical.origin, logical.partition)
-                <= reader.index().deletions().deleted_before(lane)
-                || self.has_trimmed_history(reader, lane, state)?)
-        {
-            start_offset =
-                trim_cursor.next(logical.origin, logical.partition).clamp(start_offset, state.end_offset);
-        }
+        start_offset = self.trimmed_start(reader, (lane, logical), state)?;
         let (trim_point, lane_key) = (start_offset, (lane, state.shard));
         if let Some(retained_bytes) =
             self.max_retained_bytes.filter(|_| state.end_offset > self.size_counts_from)
@@ -151,7 +167,8 @@ impl LaneRetention {
             start_offset = reader.retention_holds().first_offset_held_for_readers(
                 reader.index(),
                 lane_key,
-                start_offset..expired_end_offset,
+                expired_before_move(reader, lane).min(expired_end_offset).max(start_offset)
+                    ..expired_end_offset,
                 (now, max_age),
             )?;
         }
@@ -166,6 +183,16 @@ impl LaneRetention {
         }
         Ok(trim_point..start_offset)
     }
+}
+
+/// Returns how far this node had expired a stored lane's earlier copies. Those events are not late arrivals.
+fn expired_before_move(reader: &LogReader, lane: Lane) -> Offset {
+    let logical = Lane { partition: lane.partition.logical(), ..lane };
+    let copy = |number: u32| Generation { number, custodians: Vec::new() }.stored_lane(logical);
+    let generation = lane.partition.generation();
+    // The earlier copies of an adopted lane are unknown.
+    let earlier = if copy(generation) == lane { 0..generation } else { 0..0 };
+    earlier.map(|number| reader.index().expiries().deleted_before(copy(number))).max().unwrap_or_default()
 }
 
 /// Treats a damaged header as absent. Once the other replicas have trimmed its frame, nothing can repair it.
@@ -269,8 +296,8 @@ impl LogReader {
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn payload_bytes_between(&self, lane: Lane, mut from: Offset, end: Offset) -> Result<u64, ReadError> {
-        let lane = self.stored_lane(lane);
         const FRAMES_PER_PAGE: usize = 1024;
+        let lane = self.stored_lane(lane);
         let mut bytes = 0;
         while from < end {
             let frames = self.index().read_lane(lane, from, FRAMES_PER_PAGE)?;

@@ -323,7 +323,12 @@ impl Storage {
                 shard_host.trigger_cleanup();
                 while catalog_changes.changed().await.is_ok() {
                     let catalog_state = catalog.state();
-                    if !catalog_state.has_same_trim_cursors(&previous_state) {
+                    // A move's copy has the events that expired while it was inactive.
+                    let has_move_ended = previous_state
+                        .moves()
+                        .running()
+                        .any(|pending| !catalog_state.moves().is_copying(pending.stream));
+                    if has_move_ended || !catalog_state.has_same_trim_cursors(&previous_state) {
                         shard_host.trigger_cleanup();
                     }
                     previous_state = catalog_state;

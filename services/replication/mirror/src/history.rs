@@ -32,7 +32,9 @@ impl HistoryLimit {
     pub fn replace_excluded_frames(&self, frames: Vec<Frame>) -> Vec<Frame> {
         replace_with_checkpoints(frames, |header: &FrameHeader| {
             header.kind == FrameKind::Events
-                && self.excludes(header.origin, header.tenant, header.received_hlc())
+                && [header.origin, header.lane().origin].into_iter().all(|origin| self.excludes(origin, header.tenant, header.received_hlc()))
+                // A checkpoint deletes its lane's earlier events, which can be newer than a gap's HLC.
+                && !header.is_gap()
                 && !self.compact_only_streams.contains(&header.stream)
         })
     }

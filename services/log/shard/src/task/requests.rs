@@ -51,6 +51,14 @@ impl ShardTaskState {
             {
                 reply.complete(Err(PublishRejection::RegionLeaving));
             }
+            // A delayed step must not extend a copy that takes publishes, or whose purge may have begun.
+            ShardRequest::AppendCopy(target, _, reply)
+                if target.partition.generation()
+                    <= self.task.placement.active_generation(target.stream).number
+                    || self.task.reader.is_discarded(target) =>
+            {
+                reply.complete(Err(PublishRejection::InvalidPosition));
+            }
             ShardRequest::AppendCopy(target, frames, reply) => {
                 let (request_id, mut effects) =
                     (self.pending_requests.add(ReplyChannel::Publish(reply)), Vec::new());
@@ -62,6 +70,15 @@ impl ShardTaskState {
                     &mut effects,
                 );
                 effects.into_iter().for_each(|effect| self.execute(effect));
+            }
+            ShardRequest::StoreCopiedRows(tenant, stream, revision, payload, reply) => {
+                if self.task.placement.write_state(stream).revision == revision
+                    && self.fenced_copy_revision(stream) <= revision
+                {
+                    self.on_request(ShardRequest::StoreStateRows(tenant, payload, reply));
+                } else {
+                    reply.complete(Err(PublishRejection::NotLeader));
+                }
             }
             ShardRequest::FenceEra(stream, era) => self.append_era_fence(stream, era, true),
             ShardRequest::SealLanes(stream, partition_count) => self.append_seal(stream, partition_count),

@@ -71,6 +71,8 @@ struct LaneUpdate {
     state: LaneState,
     /// The new rows, each with the offset of its first frame.
     rows: Vec<(Offset, LaneFramesRow)>,
+    /// Whether the last frame was a gap. A row holds only consecutive offsets, so the next frame starts another.
+    ends_in_gap: bool,
 }
 
 impl<'a> FrameApplier<'a> {
@@ -180,9 +182,11 @@ impl<'a> FrameApplier<'a> {
                 dropped_bytes: 0,
                 trailing_hole_len: 0,
             });
-            self.lanes.insert(lane, LaneUpdate { state, rows: Vec::new() });
+            self.lanes.insert(lane, LaneUpdate { state, rows: Vec::new(), ends_in_gap: false });
         }
-        let Some(LaneUpdate { state, rows }) = self.lanes.get_mut(&lane) else { return Ok(true) };
+        let Some(LaneUpdate { state, rows, ends_in_gap }) = self.lanes.get_mut(&lane) else {
+            return Ok(true);
+        };
         if state.shard != self.shard {
             return Err(IndexError::LaneShardMismatch {
                 lane,
@@ -209,6 +213,7 @@ impl<'a> FrameApplier<'a> {
         let compacted_len = std::mem::take(&mut state.trailing_hole_len);
         let hole_len = hole_len + compacted_len.min(state.end_offset.0 - state.start_offset.0);
         let entry = LaneFrameEntry { event_count, seq, location: frame.location };
+        let follows_gap = std::mem::replace(ends_in_gap, header.is_gap());
         match rows.last_mut() {
             // The frame of a gap stays live until the events before it are deleted.
             _ if header.is_gap() && !state.is_empty() => {
@@ -219,7 +224,7 @@ impl<'a> FrameApplier<'a> {
                 state.dropped_bytes = state.dropped_bytes.saturating_add(u64::from(header.payload_len));
                 self.deleted_frames.push(frame.location);
             }
-            Some((_, row)) if hole_len == 0 && row.frames.len() < MAX_FRAMES_PER_ROW => {
+            Some((_, row)) if hole_len == 0 && !follows_gap && row.frames.len() < MAX_FRAMES_PER_ROW => {
                 row.frames.push(entry)
             }
             _ => rows.push((base, LaneFramesRow { shard_no: self.shard.no, hole_len, frames: vec![entry] })),
@@ -235,7 +240,9 @@ impl<'a> FrameApplier<'a> {
             state.max_timestamp = frame.max_timestamp;
         }
         state.end_offset = end_offset;
-        state.last_hlc = header.received_hlc();
+        // A gap's HLC is only a lower bound, and must not make the earlier events expire.
+        state.last_hlc =
+            if header.is_gap() { state.last_hlc.max(header.received_hlc()) } else { header.received_hlc() };
         state.last_batch_max_timestamp = frame.max_timestamp;
         let original_len = header.original().payload_len;
         state.total_bytes = state.total_bytes.saturating_add(u64::from(original_len));
@@ -308,7 +315,7 @@ impl<'a> FrameApplier<'a> {
             );
             seq = Seq(seq.0 + locations.len() as u64);
         }
-        for (lane, LaneUpdate { state, rows }) in &lanes {
+        for (lane, LaneUpdate { state, rows, .. }) in &lanes {
             for (base_offset, row) in rows {
                 batch.put(
                     LaneFramesRow::COLUMN_FAMILY,

@@ -30,12 +30,8 @@ impl Index {
         for &(lane, state) in lanes {
             // Trim first, because that counts each event's dead bytes exactly once.
             while self.trim(lane, Offset(u64::MAX), now)?.has_more_to_trim {}
-            for family in [Family::Offsets, Family::Times, Family::Producers] {
-                self.delete_prefix(family, &keys::lane_key(lane))?;
-            }
-            self.delete_prefix(Family::Cursors, &keys::open_transactions_key(lane))?;
-            self.delete_prefix(Family::Cursors, &keys::aborted_transaction_prefix(lane))?;
-            self.clear_compaction_progress(lane)?;
+            self.delete_prefix(Family::Offsets, &keys::lane_key(lane))?;
+            self.erase_lane_metadata(lane)?;
             self.delete_prefix(Family::Usage, &keys::usage_key(state.tenant, lane.stream, shard))?;
             self.delete_prefix(Family::Lanes, &keys::lane_key(lane))?;
         }
@@ -61,6 +57,20 @@ impl Index {
         self.row_cache_stripes[lock_stripe_index(shard)].lock().clear();
         self.lane_changes().unwatch(shard);
         self.delete_prefix(Family::Marks, &keys::shard_key(shard))
+    }
+
+    /// Deletes the producers, transactions, time index and compaction progress of a lane that is never read again. The
+    /// lane's offsets stay, because a lagging replica can still receive frames that continue it.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read or written.
+    pub fn erase_lane_metadata(&self, lane: Lane) -> Result<(), IndexError> {
+        for family in [Family::Times, Family::Producers] {
+            self.delete_prefix(family, &keys::lane_key(lane))?;
+        }
+        self.delete_prefix(Family::Cursors, &keys::open_transactions_key(lane))?;
+        self.delete_prefix(Family::Cursors, &keys::aborted_transaction_prefix(lane))?;
+        self.clear_compaction_progress(lane)
     }
 
     /// Erases a shard that is not open, so that its frames can be applied again from the first one.

@@ -83,7 +83,8 @@ impl OutdatedVoterDetector {
             let Some(row) = catalog.stream(stream).filter(|_| !catalog.is_restoring(stream)) else {
                 continue;
             };
-            let (regions, second) = voters_by_shards.entry(row.shard_set_shards).or_insert_with(|| {
+            let shards = (row.shard_set_shards, catalog.moves().get(stream).map(|pending| pending.shards));
+            let (regions, second) = voters_by_shards.entry(shards).or_insert_with(|| {
                 let regions = possible_home_origins(&catalog, row);
                 let second = removable_other_voter(&catalog, &regions, local);
                 (choose_voters(local, regions, second.is_some()), second)

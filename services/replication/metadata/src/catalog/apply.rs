@@ -26,8 +26,9 @@ use super::failover_changes::{change_domain_and_path, change_failovers};
 use super::fields::{check_labels, invalid_name_error};
 use super::home_changes::{add_stream_home, change_homes};
 use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
-use super::move_changes::{MoveSnapshot, change_move};
-use super::move_plans::forget_stream;
+use super::move_changes::change_move;
+use super::move_cleanups::forget_stream;
+use super::move_queue::MoveSnapshot;
 use super::nodes::check_node;
 use super::quotas::{check_stream_quota, update_tenant_partition_count};
 use super::region_locks::{check_region_lock, set_region_lock};
@@ -141,7 +142,7 @@ impl Catalog {
         if !regions.ptr_eq(&self.regions) || !shard_sets.ptr_eq(&self.shard_sets.rows) {
             erase_departed_tiers(self, proposed_at);
         }
-        moves.advance_moves(self);
+        moves.advance_moves(self, proposed_at);
         advance_shard_set_retirement(self);
         if let Some(topology) = metered_topology {
             topology.record_facts_for_changes(self, proposed_at);

@@ -11,6 +11,7 @@ use meridian_types::{Cursor, RegionId, Timestamp};
 
 use super::command::RecordDeletionProgress;
 use super::error::malformed_error;
+use super::move_cleanups::forget_generations_if_unused;
 use super::reply::{CommandOutcome, Reply};
 use super::rows::{StreamDeletion, StreamRow};
 use super::state::Catalog;
@@ -47,6 +48,7 @@ pub(super) fn record_deletion_progress(catalog: &mut Catalog, progress: RecordDe
         unconfirmed_nodes.retain(|node, _| !acked_nodes.contains(node));
         if unconfirmed_nodes.is_empty() {
             catalog.stream_deletions.remove_mut(&stream);
+            forget_generations_if_unused(catalog, stream);
         } else {
             let pending_regions: BTreeSet<RegionId> = unconfirmed_nodes.values().copied().collect();
             let mut merged_cursor = Cursor::start(stream);

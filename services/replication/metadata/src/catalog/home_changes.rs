@@ -33,7 +33,9 @@ pub fn possible_homes<'a>(
     catalog: &'a Catalog,
     stream: &StreamRow,
 ) -> impl Iterator<Item = &'a Arc<RegionRow>> + use<'a> {
-    regions_of_shard(catalog, ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first)))
+    let id = stream.id;
+    regions_of_shard(catalog, stream.first_shard())
+        .filter(move |region| !catalog.is_leaving_stream(id, region.id))
 }
 
 /// Iterates over the active regions that store a shard, in id order.

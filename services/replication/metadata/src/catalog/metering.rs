@@ -164,7 +164,7 @@ fn streams_in_shard_set<'a>(catalog: &'a Catalog, set: &ShardSetRow) -> Vec<&'a 
             .filter_map(|id| catalog.stream(*id))
             .filter(|stream| stream.shard_set_shards == Some(set.shards))
             .collect(),
-        ShardSetOwner::Tenant(tenant) => catalog
+        ShardSetOwner::Tenant(tenant) | ShardSetOwner::TenantPool(tenant) => catalog
             .streams_of(*tenant, None)
             .filter(|stream| stream.shard_set_shards == Some(set.shards))
             .collect(),

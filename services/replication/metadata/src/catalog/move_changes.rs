@@ -1,19 +1,16 @@
-//! Applies the steps of moves between shards, and restarts a move whose copy another command has invalidated.
+//! Applies the steps of moves between shards.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_types::generation::{MAX_ADOPTED_ORIGINS, MAX_GENERATION};
-use meridian_types::{Origin, RegionId, ShardId, ShardRange, StreamId, Timestamp};
+use meridian_types::{RegionId, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::v1;
 
-use super::command::{CatalogChange, MoveChange};
+use super::command::MoveChange;
 use super::domains::log_ends_from_wire;
 use super::error::{CatalogError, malformed_error};
-use super::home_changes::regions_of_shard;
 use super::metering::record_stream_move;
-use super::move_cleanups::{
-    confirm_cleanups, discard_move, finish_cleanup_if_done, is_tier_erasing, lift_fence, schedule_cleanup,
-};
+use super::move_cleanups::{confirm_cleanups, discard_move, is_tier_erasing, lift_fence, schedule_cleanup};
 use super::move_plans::{adopt_dead_letter_stream, cancel_move, move_error, plan_requested_move};
 use super::move_rows::{MovePhase, StreamMove, StreamPlacement};
 use super::region_state::RegionState;
@@ -21,9 +18,6 @@ use super::rows::StreamRow;
 use super::shard_set_rows::ShardSetMembership;
 use super::shard_set_rules::{check_stream_keeps_home_and_history, configured_regions};
 use super::state::Catalog;
-
-/// Limits the disk space that second copies take.
-const MAX_RUNNING_MOVES: usize = 8;
 
 /// Returns whether the command had an effect.
 pub(super) fn change_move(
@@ -72,7 +66,7 @@ fn apply_step(
             match check_may_switch(catalog, row, now) {
                 _ if !end.failure.is_empty() => resume_copying(catalog, pending, end.failure),
                 Err(error) => resume_copying(catalog, pending, error.message),
-                Ok(()) => switch(catalog, row, pending, &end, now)?,
+                Ok(()) => switch(catalog, row, pending, log_ends_from_wire(&end.log_ends)?, now),
             }
         }
         (MoveChange::Restart(cause), Some(pending)) if is_copying(&pending, cause.generation) => {
@@ -88,7 +82,7 @@ fn apply_step(
     Ok(true)
 }
 
-fn is_home_changing(catalog: &Catalog, stream: StreamId) -> bool {
+pub(super) fn is_home_changing(catalog: &Catalog, stream: StreamId) -> bool {
     catalog.homes.pending_conversion(stream).is_some()
         || catalog
             .homes
@@ -101,7 +95,7 @@ fn is_home_changing(catalog: &Catalog, stream: StreamId) -> bool {
 /// # Errors
 /// The message says what the move waits for.
 pub fn check_may_switch(catalog: &Catalog, row: &StreamRow, now: Timestamp) -> Result<(), CatalogError> {
-    let target = catalog.moves.get(row.id).map_or(row.first_shard(), StreamMove::target_set);
+    let target = catalog.destination_set(row);
     for region in catalog.event_storing_regions() {
         let memberships = [row.first_shard(), target].map(|set| catalog.shard_set_membership(region.id, set));
         let is_involved = memberships.iter().flatten().any(|membership| membership.may_store_events());
@@ -119,23 +113,29 @@ pub fn check_may_switch(catalog: &Catalog, row: &StreamRow, now: Timestamp) -> R
             ));
         }
     }
-    let problem = if is_home_changing(catalog, row.id) {
-        "a conversion or a move of its home is in progress; wait until it has finished"
-    } else if catalog.restores.order_resets(row.id).iter().any(|reset| reset.is_pending) {
-        "the repair of its order has not finished; run `meridian shard repair`"
-    } else {
-        return check_stream_keeps_home_and_history(catalog, row, &configured_regions(catalog, row), now);
-    };
+    let problem =
+        if is_home_changing(catalog, row.id) {
+            "a conversion or a move of its home is in progress; wait until it has finished"
+        } else if catalog.homes.home_of_ordered_stream(row.id).is_some_and(|home| {
+            home.voters.iter().any(|voter| catalog.is_leaving_stream(row.id, voter.region))
+        }) {
+            // Changing the voters needs the promises of the old ones, which cannot write after the switch.
+            "a region that it leaves still votes on its order; wait until the voters have changed"
+        } else if catalog.restores.order_resets(row.id).iter().any(|reset| reset.is_pending) {
+            "the repair of its order has not finished; run `meridian shard repair`"
+        } else {
+            return check_stream_keeps_home_and_history(catalog, row, &configured_regions(catalog, row), now);
+        };
     Err(move_error(row, problem))
 }
 
-fn resume_copying(catalog: &mut Catalog, mut pending: StreamMove, reason: String) {
+pub(super) fn resume_copying(catalog: &mut Catalog, mut pending: StreamMove, reason: String) {
     lift_fence(catalog, &pending);
     (pending.phase, pending.progress.waiting_for) = (MovePhase::Copying, reason);
     catalog.moves.insert(pending);
 }
 
-fn restart(catalog: &mut Catalog, row: &StreamRow, waiting_for: String) {
+pub(super) fn restart(catalog: &mut Catalog, row: &StreamRow, waiting_for: String) {
     if let Some(pending) = discard_move(catalog, row) {
         let progress = v1::CatalogMoveProgress { waiting_for, ..Default::default() };
         catalog.moves.insert(StreamMove {
@@ -147,16 +147,15 @@ fn restart(catalog: &mut Catalog, row: &StreamRow, waiting_for: String) {
     }
 }
 
-fn switch(
+pub(super) fn switch(
     catalog: &mut Catalog,
     old: &StreamRow,
     pending: StreamMove,
-    end: &v1::CatalogEndSwitch,
+    copy_ends: BTreeMap<ShardId, Seq>,
     now: Timestamp,
-) -> Result<(), CatalogError> {
+) {
     lift_fence(catalog, &pending);
     catalog.moves.remove(old.id);
-    let copy_ends = log_ends_from_wire(&end.log_ends)?;
     let placement = Some(Arc::new(StreamPlacement {
         copy_ends: copy_ends.clone(),
         ..Arc::unwrap_or_clone(pending.target)
@@ -189,156 +188,4 @@ fn switch(
     schedule_cleanup(catalog, old, &new);
     record_stream_move(catalog, old, &new, now);
     catalog.streams.insert_mut(old.id, Arc::new(new));
-    Ok(())
-}
-
-/// Returns the placement of a stream's next copy, or the reason why it cannot be copied now.
-fn choose_placement(catalog: &Catalog, pending: &StreamMove) -> Result<StreamPlacement, &'static str> {
-    let row = catalog
-        .stream(pending.stream)
-        .filter(|row| !catalog.is_restoring(row.id))
-        .ok_or("the stream is being restored")?;
-    let has_source_region = |state| {
-        catalog
-            .regions()
-            .any(|region| catalog.shard_set_membership(region.id, row.first_shard()) == Some(state))
-    };
-    // The drain may wait for another move, so this one must not take its place among the running ones.
-    if has_source_region(ShardSetMembership::Draining) {
-        return Err("a region is leaving the stream's shards");
-    }
-    if !has_source_region(ShardSetMembership::Active) {
-        return Err("the stream's regions were removed from the cluster; delete the stream");
-    }
-    let generation = catalog.moves.last_generations.get(&row.id).map_or(1, |last| last + 1);
-    let mut placement = StreamPlacement { generation, ..StreamPlacement::default() };
-    let sources: Vec<Origin> = catalog.origins_of(row).collect();
-    for &origin in &sources {
-        let membership = catalog.shard_set_membership(origin.region, pending.target_set());
-        if catalog.origin_has_ended(origin) || membership != Some(ShardSetMembership::Active) {
-            let custodian = regions_of_shard(catalog, pending.target_set())
-                .min_by_key(|region| {
-                    (region.id != origin.region, !catalog.may_store_shard(region.id, row.first_shard()))
-                })
-                .ok_or("the target has no active region; change the stream's regions")?;
-            placement.custodians.insert(origin, custodian.origin());
-        }
-    }
-    for region in catalog.regions().filter(|_| !catalog.restores.shard_eras.is_empty()) {
-        let mut previous: Option<u32> = None;
-        for origin in region.origins() {
-            // A shard has one era fence per stream, so all of an origin's lanes continue in the highest of their eras.
-            previous = match sources.contains(&origin) {
-                true => Some(catalog.highest_era_increase(row, origin)),
-                false => previous.map(|eras| eras + 1),
-            };
-            placement.inherited_eras.insert(origin, previous.unwrap_or(0));
-            let shards = catalog.shard_range(origin, pending.shards).into_iter().flat_map(ShardRange::iter);
-            let eras = shards
-                .map(|no| ShardId { origin, no })
-                .map(|shard| (shard, catalog.restores.era_increase(shard, row.id)));
-            placement.earlier_shard_eras.extend(eras.filter(|(_, eras)| *eras > 0));
-        }
-    }
-    (generation <= MAX_GENERATION && placement.custodians.len() <= MAX_ADOPTED_ORIGINS)
-        .then_some(placement)
-        .ok_or("the stream has been moved too often; cancel the move")
-}
-
-/// Everything on which a copy's lanes, events and custodians depend.
-#[derive(PartialEq)]
-struct CopyInputs {
-    /// Each region's origin, its state, and its membership in the source and the target.
-    regions: Vec<(Origin, RegionState, [Option<ShardSetMembership>; 2])>,
-    partitions: u32,
-    last_shard_restore: u32,
-    order_reset_revision: u32,
-    stream_restore_revision: Option<u64>,
-}
-
-impl CopyInputs {
-    fn of(catalog: &Catalog, pending: &StreamMove) -> Option<Self> {
-        let row = catalog.stream(pending.stream)?;
-        let regions = catalog.event_storing_regions().map(|region| {
-            let sets = [row.first_shard(), pending.target_set()];
-            let memberships = sets.map(|set| {
-                catalog.shard_set_membership(region.id, set).filter(|state| state.may_store_events())
-            });
-            (region.origin(), region.state, memberships)
-        });
-        Some(Self {
-            regions: regions.collect(),
-            partitions: row.settings.partitions,
-            last_shard_restore: catalog.restores.last_shard_restore(),
-            order_reset_revision: catalog.restores.order_reset_revision(row.id),
-            stream_restore_revision: catalog.restores.of_stream(row.id).map(|restore| restore.revision),
-        })
-    }
-}
-
-/// The running moves before a command. Many commands can invalidate a copy, so that is found by comparison.
-pub(super) struct MoveSnapshot {
-    inputs: Vec<(StreamId, Option<CopyInputs>)>,
-    may_finish_cleanups: bool,
-}
-
-impl MoveSnapshot {
-    pub fn take(catalog: &Catalog, change: &CatalogChange) -> Self {
-        use CatalogChange::{RegisterNode, RemoveNode, RemoveRegion, RestoreRegion, Tiers};
-        Self {
-            inputs: catalog
-                .moves
-                .running()
-                .map(|pending| (pending.stream, CopyInputs::of(catalog, pending)))
-                .collect(),
-            may_finish_cleanups: matches!(
-                change,
-                RegisterNode(_) | RemoveNode(_) | RemoveRegion(..) | RestoreRegion(_) | Tiers(_)
-            ),
-        }
-    }
-
-    /// Restarts the invalidated moves, finishes cleanups, and starts queued moves.
-    pub fn advance_moves(self, catalog: &mut Catalog) {
-        for (stream, inputs) in self.inputs {
-            let pending =
-                catalog.moves.get(stream).filter(|pending| pending.phase != MovePhase::Queued).cloned();
-            let Some((pending, row)) = pending.zip(catalog.stream(stream).cloned()) else { continue };
-            if CopyInputs::of(catalog, &pending) != inputs {
-                restart(
-                    catalog,
-                    &row,
-                    "a restore, a repair, or a change of regions or partitions restarted the copy".to_owned(),
-                );
-            } else if let MovePhase::Switching { revision } = pending.phase
-                && (is_home_changing(catalog, stream) || revision != catalog.homes.write_revision(stream))
-            {
-                // A failover must not wait for a move.
-                resume_copying(
-                    catalog,
-                    pending,
-                    "a conversion or a move of the home interrupted the switch".to_owned(),
-                );
-            }
-        }
-        let moves = catalog.moves.clone();
-        if self.may_finish_cleanups {
-            moves.cleanups().for_each(|cleanup| finish_cleanup_if_done(catalog, cleanup));
-        }
-        for pending in moves.queued() {
-            if catalog.moves.running().count() >= MAX_RUNNING_MOVES {
-                break;
-            }
-            let mut next = pending.clone();
-            match choose_placement(catalog, pending) {
-                Ok(target) => {
-                    catalog.moves.last_generations.insert_mut(pending.stream, target.generation);
-                    (next.target, next.phase) = (Arc::new(target), MovePhase::Copying);
-                }
-                Err(reason) if pending.progress.waiting_for == reason => continue,
-                Err(reason) => reason.clone_into(&mut next.progress.waiting_for),
-            }
-            catalog.moves.insert(next);
-        }
-    }
 }

@@ -36,8 +36,9 @@ pub(super) fn discard_move(catalog: &mut Catalog, row: &StreamRow) -> Option<Str
 
 /// Adds a copy to the stream's cleanup, which all nodes must then confirm again.
 pub(super) fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, current: &StreamRow) {
-    let v1::CatalogMoveCleanup { mut sets, mut excluded_regions, mut kept_generations, .. } =
-        catalog.moves.cleanup(current.id).cloned().unwrap_or_default();
+    let v1::CatalogMoveCleanup {
+        mut sets, mut excluded_regions, mut kept_generations, mut needs_purge, ..
+    } = catalog.moves.cleanup(current.id).cloned().unwrap_or_default();
     if obsolete.generation() < current.generation() {
         kept_generations.push(obsolete.generation());
     }
@@ -51,6 +52,7 @@ pub(super) fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, curr
             excluded_regions.push(region.id.0.into());
         }
     }
+    needs_purge |= !excluded_regions.is_empty() || may_gain_excluded_region(catalog, obsolete, current);
     for list in [&mut sets, &mut excluded_regions] {
         list.sort_unstable();
         list.dedup();
@@ -63,14 +65,20 @@ pub(super) fn schedule_cleanup(catalog: &mut Catalog, obsolete: &StreamRow, curr
         excluded_regions,
         confirmed_nodes,
         kept_generations,
+        needs_purge,
     });
 }
 
-/// Purges the earlier copies of a stream whose shard set `region` is erasing. Other shards' files may still have them.
+/// Whether a region that joins the cluster or the tenant later would mirror the obsolete copy, but not the current one.
+fn may_gain_excluded_region(catalog: &Catalog, obsolete: &StreamRow, current: &StreamRow) -> bool {
+    let [old, new] =
+        [obsolete, current].map(|row| catalog.shard_set_of(row).filter(|set| set.regions.is_some()));
+    new.is_some_and(|new| old.is_none_or(|old| old.follows_tenant() && !new.follows_tenant()))
+}
+
+/// Purges what other shards may have of a stream whose set `region` leaves: earlier copies, and unencrypted group state.
 pub(super) fn purge_earlier_copies(catalog: &mut Catalog, stream: StreamId, region: RegionId) {
-    let mut cleanup = catalog.moves.cleanup(stream).cloned().unwrap_or_default();
-    (cleanup.stream_id, cleanup.revision) = (stream.0, catalog.revision + 1);
-    cleanup.confirmed_nodes.clear();
+    let mut cleanup = next_purge(catalog, stream);
     cleanup.excluded_regions.push(region.0.into());
     catalog.moves.insert_cleanup(cleanup);
 }
@@ -94,7 +102,11 @@ pub(super) fn confirm_cleanups(catalog: &mut Catalog, confirmation: v1::CatalogC
 /// Nodes that were added meanwhile count too, because they may have received the frames from one that still had them.
 pub(super) fn finish_cleanup_if_done(catalog: &mut Catalog, cleanup: &v1::CatalogMoveCleanup) {
     let stream = StreamId(cleanup.stream_id);
-    if !catalog.nodes().all(|node| cleanup.confirmed_nodes.contains(&node.id.0)) {
+    // A deleted stream's stray events stay until its deletion is settled.
+    let is_copy_needed = catalog
+        .stream_deletion(stream)
+        .is_some_and(|deletion| cleanup.kept_generations.contains(&deletion.stream.generation()));
+    if is_copy_needed || !catalog.unconfirmed_nodes_of_cleanup(cleanup).is_empty() {
         return;
     }
     if !cleanup.kept_generations.is_empty() {
@@ -111,8 +123,48 @@ pub(super) fn finish_cleanup_if_done(catalog: &mut Catalog, cleanup: &v1::Catalo
         .any(|id| is_tier_erasing(catalog, stream, RegionId(*id as u16)))
     {
         catalog.moves.remove_cleanup(stream);
-        if catalog.stream(stream).is_none() {
-            catalog.moves.last_generations.remove_mut(&stream);
-        }
+        forget_generations_if_unused(catalog, stream);
+    }
+}
+
+/// Ends the move of a stream that is being deleted. The regions that the move excluded still purge the stream.
+pub(super) fn forget_stream(catalog: &mut Catalog, row: &StreamRow) {
+    let regions =
+        catalog.event_storing_regions().filter(|region| catalog.is_leaving_stream(row.id, region.id));
+    let excluded: Vec<u32> = regions.map(|region| region.id.0.into()).collect();
+    discard_move(catalog, row);
+    for stream in catalog.moves.dead_letter_streams_of(row.id).into_iter().chain([row.id]) {
+        catalog.moves.set_source(stream, None);
+    }
+    if excluded.is_empty() {
+        return;
+    }
+    let mut cleanup = next_purge(catalog, row.id);
+    cleanup.sets.push(row.first_shard().0.into());
+    cleanup.excluded_regions.extend(excluded);
+    cleanup.kept_generations.push(row.generation());
+    catalog.moves.insert_cleanup(cleanup);
+    if !catalog.moves.last_generations.contains_key(&row.id) {
+        catalog.moves.last_generations.insert_mut(row.id, 0);
+    }
+}
+
+pub(super) fn forget_generations_if_unused(catalog: &mut Catalog, stream: StreamId) {
+    if catalog.stream(stream).is_none()
+        && catalog.stream_deletion(stream).is_none()
+        && catalog.moves.cleanup(stream).is_none()
+    {
+        catalog.moves.last_generations.remove_mut(&stream);
+    }
+}
+
+/// Returns the stream's cleanup, or an empty one, as a purge that no node has confirmed.
+fn next_purge(catalog: &Catalog, stream: StreamId) -> v1::CatalogMoveCleanup {
+    v1::CatalogMoveCleanup {
+        stream_id: stream.0,
+        revision: catalog.revision + 1,
+        confirmed_nodes: Vec::new(),
+        needs_purge: true,
+        ..catalog.moves.cleanup(stream).cloned().unwrap_or_default()
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use meridian_types::feature_level::FeatureLevel;
 use meridian_types::generation::{MAX_ADOPTED_ORIGINS, MAX_GENERATION};
 use meridian_types::limits::SET_SHARDS;
-use meridian_types::{Priority, ShardNo, ShardRange, StreamId, Timestamp};
+use meridian_types::{ShardNo, ShardRange, StreamId, Timestamp};
 use meridian_wire::v1;
 
 use super::domain_changes::check_covered_stream;
@@ -15,21 +15,15 @@ use super::error::CatalogError;
 use super::fields::field_to_u16;
 use super::move_cleanups::discard_move;
 use super::move_rows::{MovePhase, StreamMove};
+use super::pools::find_or_create_pool;
 use super::rows::StreamRow;
 use super::shard_set_rows::ShardSetOwner;
 use super::shard_set_rules::{
-    RegionRestriction, SHARDS_PER_SET, active_regions_of_shard_set, check_min_regions,
-    check_stream_keeps_home_and_history, configured_regions, create_shard_set, has_regions_and_priority,
-    is_placed_as_configured, is_stored_nowhere, resolve_regions, resolve_stream_regions, shard_set_error,
-    tenant_restriction, tenant_shard_set,
+    RegionRestriction, active_regions_of_shard_set, check_min_regions, check_stream_keeps_home_and_history,
+    configured_regions, has_regions_and_priority, is_placed_as_configured, is_stored_nowhere,
+    resolve_regions, resolve_stream_regions, shard_set_error, tenant_restriction, tenant_shard_set,
 };
 use super::state::Catalog;
-
-/// A stream's own set changes its regions without a copy, but costs idle CPU. Further streams share pools.
-const MAX_OWN_SETS: usize = 16;
-const MAX_EQUAL_OWN_SETS: usize = 2;
-/// The remaining shard numbers are reserved for pools, tenants and `shard grow`.
-const SHARD_NUMBERS_FOR_OWN_SETS: u16 = 8192;
 
 /// Whether a shard set, or 0 for the regions' own shards, can be the target of a stream's move.
 pub fn may_move_to(catalog: &Catalog, row: &StreamRow, set: ShardNo) -> bool {
@@ -40,45 +34,12 @@ pub fn may_move_to(catalog: &Catalog, row: &StreamRow, set: ShardNo) -> bool {
             !row.settings.needs_own_shards()
                 && tenant_shard_set(catalog, row.tenant).is_some_and(|own| own.id() == set)
         }
+        Some(ShardSetOwner::TenantPool(tenant)) => *tenant == row.tenant && row.settings.regions.is_empty(),
         Some(ShardSetOwner::Streams(_) | ShardSetOwner::Retired) => false,
     };
     is_open
         && set != row.first_shard()
         && has_regions_and_priority(catalog, set, &configured_regions(catalog, row), row.settings.priority)
-}
-
-pub(super) fn may_create_own_set(catalog: &Catalog, regions: &RegionRestriction, priority: Priority) -> bool {
-    let own_sets = || catalog.shard_sets().filter(|set| matches!(set.owner, ShardSetOwner::Streams(_)));
-    catalog.shard_sets.allocated_shard_count < SHARD_NUMBERS_FOR_OWN_SETS
-        && own_sets().count() < MAX_OWN_SETS
-        && own_sets().filter(|set| has_regions_and_priority(catalog, set.id(), regions, priority)).count()
-            < MAX_EQUAL_OWN_SETS
-}
-
-/// Returns the largest suitable pool, or one with `count` shards, other than the stream's current one.
-pub(super) fn find_or_create_pool(
-    catalog: &mut Catalog,
-    row: &StreamRow,
-    regions: RegionRestriction,
-    count: Option<u16>,
-) -> Result<ShardRange, CatalogError> {
-    let pool = catalog
-        .shard_sets()
-        .filter(|set| set.owner == ShardSetOwner::Pool && set.id() != row.first_shard())
-        .filter(|set| count.is_none_or(|count| count == set.shards.count))
-        .filter(|set| has_regions_and_priority(catalog, set.id(), &regions, row.settings.priority))
-        .map(|set| set.shards)
-        .max_by_key(|shards| shards.count);
-    match pool {
-        Some(shards) => Ok(shards),
-        None => create_shard_set(
-            catalog,
-            count.unwrap_or(SHARDS_PER_SET),
-            regions,
-            row.settings.priority,
-            ShardSetOwner::Pool,
-        ),
-    }
 }
 
 /// Whether a stream's new `regions` are applied to its shard set, instead of by a move.
@@ -193,8 +154,8 @@ pub(super) fn plan_required_move(catalog: &mut Catalog, row: &StreamRow) -> Resu
     discard_move(catalog, row);
     let regions = configured_regions(catalog, row);
     // The tenant's set can gain regions, which a stream with its own must not.
-    let must_leave_tenant_set = !row.settings.regions.is_empty()
-        && catalog.shard_set_of(row).is_some_and(|set| matches!(set.owner, ShardSetOwner::Tenant(_)));
+    let must_leave_tenant_set =
+        !row.settings.regions.is_empty() && catalog.shard_set_of(row).is_some_and(|set| set.follows_tenant());
     if (is_placed_as_configured(catalog, row) && !must_leave_tenant_set)
         || regions.as_ref().is_some_and(BTreeSet::is_empty)
     {
@@ -221,6 +182,12 @@ pub(super) fn plan_requested_move(
     let count = Some(field_to_u16("shards", plan.shard_count)?).filter(|count| *count > 0);
     if count > Some(SET_SHARDS) {
         return Err(move_error(row, &format!("it can use at most {SET_SHARDS} shards")));
+    }
+    if configured_regions(catalog, row).as_ref().is_some_and(BTreeSet::is_empty) {
+        return Err(move_error(
+            row,
+            "its regions were removed from the cluster; update its regions, or delete it",
+        ));
     }
     let set = match plan.set {
         Some(set) => ShardNo(field_to_u16("shard set", set)?),
@@ -260,8 +227,14 @@ pub(super) fn cancel_move(
     discard_move(catalog, row);
     let (set, mut restored) = (catalog.shard_set_of(row).cloned(), row.clone());
     let actual = set.as_ref().and_then(|set| active_regions_of_shard_set(catalog, set));
+    if actual.as_ref().is_some_and(BTreeSet::is_empty) {
+        return Err(shard_set_error(format!(
+            "cannot cancel the move of stream {}: its old shards have no active region; update its regions instead",
+            row.name
+        )));
+    }
     restored.settings.priority = catalog.priority_of(row.first_shard());
-    if set.is_some_and(|set| matches!(set.owner, ShardSetOwner::Tenant(_))) {
+    if set.is_some_and(|set| set.follows_tenant()) {
         restored.settings.regions.clear();
     } else if actual != configured_regions(catalog, row) {
         restored.settings.regions =
@@ -289,12 +262,6 @@ pub(super) fn queue_move(
     row: &StreamRow,
     shards: Option<ShardRange>,
 ) -> Result<(), CatalogError> {
-    if catalog.shard_set_of(row).is_some_and(|set| is_stored_nowhere(catalog, set)) {
-        return Err(move_error(
-            row,
-            "its regions were removed from the cluster; delete the lost streams first",
-        ));
-    }
     debug_assert!(catalog.moves.get(row.id).is_none(), "the earlier move's copy would never be deleted");
     if catalog.moves.last_generations.get(&row.id) >= Some(&MAX_GENERATION)
         || catalog.origins_of(row).count() > MAX_ADOPTED_ORIGINS
@@ -308,17 +275,6 @@ pub(super) fn queue_move(
     let (target, progress) = Default::default();
     catalog.moves.insert(StreamMove { stream: row.id, shards, target, phase: MovePhase::Queued, progress });
     Ok(())
-}
-
-/// Removes the state of a stream that is being deleted. Its cleanup continues, because it may have to erase a region.
-pub(super) fn forget_stream(catalog: &mut Catalog, row: &StreamRow) {
-    discard_move(catalog, row);
-    for stream in catalog.moves.dead_letter_streams_of(row.id).into_iter().chain([row.id]) {
-        catalog.moves.set_source(stream, None);
-    }
-    if catalog.moves.cleanup(row.id).is_none() {
-        catalog.moves.last_generations.remove_mut(&row.id);
-    }
 }
 
 pub(super) fn move_error(row: &StreamRow, problem: &str) -> CatalogError {

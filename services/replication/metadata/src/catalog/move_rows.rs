@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_types::generation::Generation;
-use meridian_types::{Origin, Seq, ShardId, ShardNo, ShardRange, StreamId};
+use meridian_types::{Lane, Origin, Partition, Seq, ShardId, ShardNo, ShardRange, StreamId};
 use meridian_wire::v1;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
@@ -18,8 +18,10 @@ pub struct StreamPlacement {
     pub generation: u32,
     /// For each origin that cannot write to the shards, the origin whose shards store its lanes.
     pub custodians: BTreeMap<Origin, Origin>,
-    /// Each origin's era increases before the move. Empty if the cluster had none.
+    /// The highest era increase among each origin's lanes before the move. Empty if the cluster had none.
     pub(super) inherited_eras: BTreeMap<Origin, u32>,
+    /// How far the other lanes stay below that. Lanes of different eras can now share a shard, and so its era fence.
+    pub(super) eras_below_fence: BTreeMap<(Origin, Partition), u32>,
     /// The shards' era increases before the move, which did not affect the stream.
     pub(super) earlier_shard_eras: BTreeMap<ShardId, u32>,
     /// The seq from which each shard has the whole copy. Empty until the switch.
@@ -38,7 +40,16 @@ impl StreamPlacement {
         self.custodians.get(&origin).copied().unwrap_or(origin)
     }
 
-    /// Returns the era increases of a lane of `origin`, given those of its shard.
+    /// Returns how far a lane's era is below that of its shard's fence.
+    pub(super) fn eras_below_fence(&self, lane: Lane) -> u32 {
+        let known = self.inherited_eras.range(Origin::first(lane.origin.region)..=lane.origin).next_back();
+        known
+            .and_then(|(origin, _)| self.eras_below_fence.get(&(*origin, lane.partition)))
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// Returns the era increases in the fence of a lane of `origin`, given those of its shard.
     pub(super) fn era_increase(&self, origin: Origin, shard: ShardId, shard_increase: u32) -> u32 {
         // A later incarnation's shards continue the eras of the one that existed at the move.
         let known = self.inherited_eras.range(Origin::first(origin.region)..=origin).next_back();
@@ -56,6 +67,13 @@ impl From<&StreamPlacement> for v1::CatalogStreamPlacement {
         let pack = |shard: &ShardId| (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
         Self {
             generation: placement.generation,
+            eras_below_fence: placement
+                .eras_below_fence
+                .iter()
+                .map(|((origin, partition), eras)| {
+                    ((u64::from(origin.to_u32()) << 32) | u64::from(partition.0), *eras)
+                })
+                .collect(),
             copy_ends: placement.copy_ends.iter().map(|(shard, seq)| (pack(shard), seq.0)).collect(),
             custodians: placement.custodians.iter().map(|(from, to)| (from.to_u32(), to.to_u32())).collect(),
             inherited_eras: placement
@@ -78,6 +96,11 @@ impl From<v1::CatalogStreamPlacement> for StreamPlacement {
         let unpack = |key: u64| ShardId { origin: origin((key >> 16) as u32), no: ShardNo(key as u16) };
         Self {
             generation: wire.generation,
+            eras_below_fence: wire
+                .eras_below_fence
+                .into_iter()
+                .map(|(key, eras)| ((origin((key >> 32) as u32), Partition(key as u32)), eras))
+                .collect(),
             copy_ends: wire.copy_ends.into_iter().map(|(key, seq)| (unpack(key), Seq(seq))).collect(),
             custodians: wire.custodians.into_iter().map(|(from, to)| (origin(from), origin(to))).collect(),
             inherited_eras: wire.inherited_eras.into_iter().map(|(key, eras)| (origin(key), eras)).collect(),

@@ -3,7 +3,7 @@
 use meridian_types::Priority;
 use meridian_wire::v1;
 
-use super::shard_set_tests::{apply, change, create, in_regions, restrict, stream_of, three_regions, update};
+use super::shard_sets::{apply, change, create, in_regions, restrict, stream_of, three_regions, update};
 use super::*;
 
 const STREAM: StreamId = StreamId(1);

@@ -14,7 +14,7 @@ use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{RegionId, Seq, ShardId, ShardNo, TenantId, Timestamp, counted};
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
-use super::home_changes::possible_homes;
+use super::home_changes::regions_of_shard;
 use super::region_state::RegionState;
 use super::removal_step::{RegionRemoval, RegionRemovalStep};
 use super::reply::{CommandOutcome, Reply};
@@ -156,8 +156,8 @@ fn finish_region_removal(
 /// Lowers each `min_regions` that cannot be met without `region`, which has just lost its nodes.
 fn lower_min_regions(catalog: &mut Catalog, region: RegionId) {
     for stream in catalog.streams.clone().values().filter(|stream| stream.settings.min_regions > 0) {
-        let no = ShardNo(stream.shard_set_shards.map_or(0, |shards| shards.first));
-        let remaining = possible_homes(catalog, stream).count() as u32;
+        let no = catalog.destination_set(stream);
+        let remaining = regions_of_shard(catalog, no).count() as u32;
         if catalog.may_store_shard(region, no) && remaining < stream.settings.min_regions {
             let mut row = StreamRow::clone(stream);
             (row.settings.min_regions, row.version) = (remaining, row.version + 1);
@@ -290,6 +290,14 @@ pub fn check_region_removable(
             let tenant = catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default();
             format!("stream {} of tenant {tenant}", stream.name)
         };
+        if remaining.len() < stream.settings.min_regions.max(1) as usize
+            && catalog.is_leaving_stream(stream.id, region.id)
+        {
+            return reject(format!(
+                "{} is still moving out of it; wait with `meridian stream update --wait`",
+                name()
+            ));
+        }
         if remaining.is_empty() {
             return reject(format!(
                 "it is the last active region of {}; add another region to the stream with `meridian stream \

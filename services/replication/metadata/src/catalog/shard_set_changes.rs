@@ -11,10 +11,11 @@ use meridian_types::{
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::move_cleanups::purge_earlier_copies;
-use super::move_plans::{
-    can_change_in_place, find_or_create_pool, may_create_own_set, plan_required_move, update_by_moving,
-};
+use super::move_plans::{can_change_in_place, plan_required_move, update_by_moving};
 use super::past_incarnation::PastIncarnation;
+use super::pools::{
+    MAX_EMPTY_POOLS, assign_shards_to_tenant, find_or_create_pool, is_reusable_pool, may_create_own_set,
+};
 use super::rows::{RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 use super::shard_set_rules::{
@@ -23,9 +24,6 @@ use super::shard_set_rules::{
     resolve_regions, resolve_stream_regions, shard_set_error, store_shard_set, tenant_shard_set,
 };
 use super::state::Catalog;
-
-/// Empty pools are kept, so that creating and deleting streams uses up no shard numbers.
-const MAX_EMPTY_POOLS: usize = 16;
 
 /// Checks that the regions leaving a shard set can still erase it without losing events. The region with the other full
 /// copy may have been removed by force since draining began.
@@ -167,7 +165,7 @@ pub(super) fn update_stream_shard_set(
     let current_regions = set.as_ref().and_then(|set| active_regions_of_shard_set(catalog, set));
     if has_same_regions && settings.priority == stream.settings.priority {
         if catalog.moves.get(stream.id).is_some() {
-            check_min_regions(catalog, name, settings, &configured_regions(catalog, stream))?;
+            return check_min_regions(catalog, name, settings, &configured_regions(catalog, stream));
         }
         return check_min_regions(catalog, name, settings, &current_regions);
     }
@@ -210,6 +208,17 @@ pub(super) fn update_stream_shard_set(
     dead_letter_streams()
         .try_for_each(|row| check_min_regions(catalog, row.name.as_str(), &row.settings, &regions))?;
     let set = shard_set_with_active_regions(catalog, set, &regions, &format!("stream {name}"))?;
+    if stream.settings.regions.is_empty()
+        && !has_same_regions
+        && catalog.has_feature_level(FeatureLevel::V0_4)
+    {
+        // The state of the streams' groups was not encrypted until now.
+        for (region, _) in
+            set.regions.iter().flatten().filter(|(_, state)| **state == ShardSetMembership::Draining)
+        {
+            streams.iter().for_each(|row| purge_earlier_copies(catalog, row.id, *region));
+        }
+    }
     store_shard_set(catalog, ShardSetRow { priority: settings.priority, ..set });
     for row in dead_letter_streams() {
         let settings = row.settings.clone().with_regions_and_priority_of(settings);
@@ -247,13 +256,7 @@ pub(super) fn restrict_tenant(
             );
             return Err(catalog_error(Code::TenantInUse, message));
         }
-        let shards = create_shard_set(
-            catalog,
-            SHARDS_PER_SET,
-            allowed,
-            Priority::Normal,
-            ShardSetOwner::Tenant(tenant),
-        )?;
+        let shards = assign_shards_to_tenant(catalog, tenant, allowed)?;
         catalog.tenants.insert_mut(
             tenant,
             Arc::new(TenantRow { shard_set_shards: Some(shards), ..TenantRow::clone(&row) }),
@@ -265,6 +268,22 @@ pub(super) fn restrict_tenant(
     if sets[0] == **set {
         return Ok(false);
     }
+    if set.owner == ShardSetOwner::Pool {
+        return Err(shard_set_error(format!(
+            "cannot change the regions of tenant {}: it must first move out of the shards that it shares",
+            row.name
+        )));
+    }
+    for pool in catalog.shard_sets().filter(|pool| pool.owner == ShardSetOwner::TenantPool(tenant)) {
+        // If a returning region has erased the pool, its streams move instead.
+        sets.extend(shard_set_with_active_regions(catalog, pool, &allowed, "the pool").ok());
+    }
+    let adds_region = sets.iter().any(|new| {
+        let is_added = |id: RegionId| {
+            catalog.shard_set_membership(id, new.id()).is_none() && new.membership(id).is_some()
+        };
+        catalog.event_storing_regions().any(|region| is_added(region.id))
+    });
     for stream in catalog.streams_of(tenant, None) {
         let name = stream.name.as_str();
         let own_set = catalog.shard_set_of(stream).filter(|own_set| own_set.id() != set.id());
@@ -272,13 +291,12 @@ pub(super) fn restrict_tenant(
         let mut requested = requested.and_then(|own_set| active_regions_of_shard_set(catalog, own_set));
         if catalog.moves.get(stream.id).is_some() && !stream.settings.regions.is_empty() {
             requested = configured_regions(catalog, stream);
-            let is_added = |id: RegionId| set.membership(id).is_none() && sets[0].membership(id).is_some();
-            if own_set.is_none() && catalog.regions().any(|region| is_added(region.id)) {
-                return Err(shard_set_error(format!(
-                    "cannot add a region to tenant {}: stream {name} is still moving to regions of its own; wait for that move",
-                    row.name
-                )));
-            }
+        }
+        if adds_region && is_leaving_tenant_sets(catalog, stream) {
+            return Err(shard_set_error(format!(
+                "cannot add a region to tenant {}: stream {name} is still moving to regions of its own; wait for that move",
+                row.name
+            )));
         }
         if requested.as_ref().is_some_and(BTreeSet::is_empty) {
             // The stream's own regions were removed from the cluster.
@@ -299,6 +317,14 @@ pub(super) fn restrict_tenant(
         }
     }
     Ok(true)
+}
+
+/// Whether a region that joins the tenant's sets would get events of a stream that has regions of its own.
+fn is_leaving_tenant_sets(catalog: &Catalog, stream: &StreamRow) -> bool {
+    let old_sets = catalog.moves.cleanup(stream.id).into_iter().flat_map(|cleanup| &cleanup.sets);
+    let mut sets = old_sets.map(|no| ShardNo(*no as u16)).chain([stream.first_shard()]);
+    !stream.settings.regions.is_empty()
+        && sets.any(|no| catalog.shard_set(no).is_some_and(|set| set.follows_tenant()))
 }
 
 /// Creates a shared shard set of `count` shards, over which future streams are spread. Returns whether anything
@@ -385,9 +411,13 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
     catalog.streams.uses_set(set.id())
         || catalog.moves.uses_set(set.id())
         || match &set.owner {
-            ShardSetOwner::Streams(_) | ShardSetOwner::Pool => has_deleted_stream(),
+            ShardSetOwner::Streams(_) | ShardSetOwner::TenantPool(_) => has_deleted_stream(),
+            ShardSetOwner::Pool => {
+                has_deleted_stream() || catalog.tenants.values().any(|row| row.shard_set_shards == shards)
+            }
             ShardSetOwner::Tenant(tenant) => {
                 catalog.tenant(*tenant).is_some_and(|row| row.shard_set_shards == shards)
+                    || (has_deleted_stream() && !is_stored_nowhere(catalog, set))
                     || catalog.tenant_move(*tenant).is_some_and(|pending| pending.target == set.shards)
             }
             ShardSetOwner::Shared { .. } => catalog.default_shards() == shards || has_deleted_stream(),
@@ -410,7 +440,7 @@ pub(super) fn advance_shard_set_retirement(catalog: &mut Catalog) {
     let mut empty_pool_count = 0;
     for set in catalog.shard_sets.rows.clone().values().rev() {
         let mut is_retired = !is_shard_set_in_use(catalog, set);
-        if is_retired && set.owner == ShardSetOwner::Pool {
+        if is_retired && is_reusable_pool(catalog, set) {
             empty_pool_count += 1;
             is_retired = empty_pool_count > MAX_EMPTY_POOLS;
         }

@@ -37,8 +37,10 @@ pub enum ShardSetOwner {
     /// The set is shared by the streams that were created while it was the default, from `min_stream_id` on, and by
     /// those that have moved there.
     Shared { min_stream_id: StreamId },
-    /// The set is shared by streams of any tenant that need its regions and priority, which therefore never change.
+    /// The set is shared by any streams and tenants that need its regions and priority, which therefore never change.
     Pool,
+    /// The set is shared by a restricted tenant's streams of one priority. Its regions change with the tenant's.
+    TenantPool(TenantId),
     /// The set is unused. Its row is removed once every region has erased it.
     Retired,
 }
@@ -71,6 +73,11 @@ impl ShardSetRow {
         self.regions
             .as_ref()
             .map_or(Some(ShardSetMembership::Active), |regions| regions.get(&region).copied())
+    }
+
+    /// Whether the set's regions change with those of a tenant.
+    pub const fn follows_tenant(&self) -> bool {
+        matches!(self.owner, ShardSetOwner::Tenant(_) | ShardSetOwner::TenantPool(_))
     }
 
     /// Whether the set's shards exist for the origins of `region`.

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use meridian_types::feature_level::FeatureLevel;
 use meridian_types::limits::{SET_SHARDS, SHARDS};
 use meridian_types::{
     Priority, RegionId, RegionName, ShardNo, ShardRange, TenantId, Timestamp, counted, listed,
@@ -18,6 +19,8 @@ use super::state::Catalog;
 
 /// Number of shards in a tenant's shard set, and the maximum in a stream's shard set.
 pub(super) const SHARDS_PER_SET: u16 = 4;
+/// Maximum total number of shards in the sets that are in use. Before feature level 14, it is [`SET_SHARDS`].
+pub(super) const MAX_SHARDS_IN_SETS: u16 = 4096;
 
 /// The regions that should store a shard set. `None` means all.
 pub(super) type RegionRestriction = Option<BTreeSet<RegionId>>;
@@ -146,6 +149,17 @@ pub(super) fn store_shard_set(catalog: &mut Catalog, set: ShardSetRow) {
     catalog.shard_sets.rows.insert_mut(set.id(), Arc::new(set));
 }
 
+pub(super) fn shards_in_use(catalog: &Catalog) -> u16 {
+    catalog.shard_sets().filter(|set| set.owner != ShardSetOwner::Retired).map(|set| set.shards.count).sum()
+}
+
+/// Returns the size of a new set for one tenant. Sets shrink once there are many, or half of the numbers are used.
+pub(super) fn shards_for_new_set(catalog: &Catalog) -> u16 {
+    let is_scarce = shards_in_use(catalog) + SHARDS_PER_SET > SET_SHARDS
+        || catalog.shard_sets.allocated_shard_count > u16::MAX / 2;
+    if is_scarce && catalog.has_feature_level(FeatureLevel::V0_4) { 1 } else { SHARDS_PER_SET }
+}
+
 pub(super) fn create_shard_set(
     catalog: &mut Catalog,
     count: u16,
@@ -153,11 +167,11 @@ pub(super) fn create_shard_set(
     priority: Priority,
     owner: ShardSetOwner,
 ) -> Result<ShardRange, CatalogError> {
-    let live_sets = catalog.shard_sets().filter(|set| set.owner != ShardSetOwner::Retired);
-    let in_use: u16 = live_sets.map(|set| set.shards.count).sum();
-    if in_use + count > SET_SHARDS {
+    let in_use = shards_in_use(catalog);
+    let limit = if catalog.has_feature_level(FeatureLevel::V0_4) { MAX_SHARDS_IN_SETS } else { SET_SHARDS };
+    if in_use + count > limit {
         return Err(shard_set_error(format!(
-            "cannot add {}: shard sets already use {in_use} of {SET_SHARDS} shards. Delete streams that have their own \
+            "cannot add {}: shard sets already use {in_use} of {limit} shards. Delete streams that have their own \
              regions or priority, or put such streams in a restricted tenant, where they share shards",
             counted(count, "shard")
         )));

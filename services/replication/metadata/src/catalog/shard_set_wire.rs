@@ -186,6 +186,7 @@ fn shard_set_to_wire(set: &ShardSetRow) -> v1::CatalogShardSet {
         ShardSetOwner::Tenant(tenant) => wire.tenant_id = Some(tenant.0),
         ShardSetOwner::Shared { min_stream_id } => wire.shared_from_stream_id = Some(min_stream_id.0),
         ShardSetOwner::Pool => wire.is_pool = true,
+        ShardSetOwner::TenantPool(tenant) => (wire.tenant_id, wire.is_pool) = (Some(tenant.0), true),
         ShardSetOwner::Retired => {}
     }
     wire
@@ -193,6 +194,7 @@ fn shard_set_to_wire(set: &ShardSetRow) -> v1::CatalogShardSet {
 
 fn shard_set_from_wire(wire: v1::CatalogShardSet) -> Result<ShardSetRow, CatalogError> {
     let owner = match (wire.tenant_id, wire.shared_from_stream_id) {
+        (Some(tenant), _) if wire.is_pool => ShardSetOwner::TenantPool(TenantId(tenant)),
         (Some(tenant), _) => ShardSetOwner::Tenant(TenantId(tenant)),
         (_, Some(from)) => ShardSetOwner::Shared { min_stream_id: StreamId(from) },
         _ if wire.is_pool => ShardSetOwner::Pool,

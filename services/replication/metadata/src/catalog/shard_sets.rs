@@ -13,6 +13,7 @@ use meridian_types::{
     Lane, NodeId, Origin, Partition, Priority, RegionId, RegionName, Seq, ShardId, ShardNo, ShardRange,
     StreamId, TenantId,
 };
+use meridian_wire::v1;
 
 use super::domains::FailoverDomain;
 use super::move_rows::{MovePhase, StreamMove, StreamPlacement};
@@ -96,31 +97,73 @@ impl Catalog {
         })
     }
 
+    /// Returns the number of the set that a stream has once any move has finished, or 0.
+    pub(super) fn destination_set(&self, row: &StreamRow) -> ShardNo {
+        self.moves.get(row.id).map_or(row.first_shard(), StreamMove::target_set)
+    }
+
+    /// Whether a pending move takes a stream out of `region`, which then behaves as if it drained the stream's set.
+    pub fn is_leaving_stream(&self, stream: StreamId, region: RegionId) -> bool {
+        self.moves.get(stream).is_some_and(|pending| {
+            self.shard_set_membership(region, pending.target_set()) != Some(ShardSetMembership::Active)
+                && self.stream(stream).is_some_and(|row| self.may_store_shard(region, row.first_shard()))
+        })
+    }
+
+    /// Whether `region` will store a stream once its pending move has switched, but does not yet.
+    pub fn is_joining_stream(&self, stream: StreamId, region: RegionId) -> bool {
+        self.moves.get(stream).is_some_and(|pending| {
+            self.shard_set_membership(region, pending.target_set()) == Some(ShardSetMembership::Active)
+                && self.stream(stream).is_some_and(|row| !self.may_store_shard(region, row.first_shard()))
+        })
+    }
+
+    /// Returns the nodes that a cleanup waits for. A region that has none of the stream's copies takes no part.
+    pub fn unconfirmed_nodes_of_cleanup(&self, cleanup: &v1::CatalogMoveCleanup) -> Vec<NodeId> {
+        let current = self.stream(StreamId(cleanup.stream_id)).map(|row| row.first_shard());
+        let is_involved = |region: RegionId| {
+            let mut sets = cleanup.sets.iter().map(|no| ShardNo(*no as u16)).chain(current);
+            cleanup.excluded_regions.contains(&u32::from(region.0))
+                || sets.any(|set| self.may_store_shard(region, set))
+        };
+        let nodes = self.nodes().filter(|node| !cleanup.confirmed_nodes.contains(&node.id.0));
+        nodes.filter(|node| is_involved(node.region)).map(|node| node.id).collect()
+    }
+
     /// Returns the copy that readers and writers of a stream use, also while its deletion is pending.
     pub fn active_generation(&self, stream: StreamId) -> Generation {
+        if !self.moves.last_generations.contains_key(&stream) {
+            return Generation::default();
+        }
         let row = self.stream(stream).or_else(|| self.stream_deletion(stream).map(|row| &row.stream));
         row.and_then(|row| row.placement.as_deref()).map(StreamPlacement::to_generation).unwrap_or_default()
     }
 
     /// Returns the seq below which a replica lacks part of a moved stream's history. It is 0 if the log may have lost it.
     pub fn copy_end_seq(&self, stream: StreamId, shard: ShardId) -> Seq {
-        let Some(placement) = self.stream(stream).and_then(|row| row.placement.as_ref()) else {
-            return Seq::ZERO;
-        };
-        let is_intact = !self.origin_has_ended(shard.origin)
-            && self.restores.era_increase(shard, stream)
-                == placement.earlier_shard_eras.get(&shard).copied().unwrap_or(0);
-        placement.copy_ends.get(&shard).copied().filter(|_| is_intact).unwrap_or(Seq::ZERO)
+        let row = self.stream(stream).filter(|row| self.is_copy_intact(row, shard));
+        row.and_then(|row| row.placement.as_ref()?.copy_ends.get(&shard).copied()).unwrap_or(Seq::ZERO)
+    }
+
+    /// Whether a stream has moved, and neither `shard` nor its region has been restored or removed since.
+    pub(super) fn is_copy_intact(&self, row: &StreamRow, shard: ShardId) -> bool {
+        row.placement.as_ref().is_some_and(|placement| {
+            !self.origin_has_ended(shard.origin)
+                && self.restores.era_increase(shard, row.id)
+                    == placement.earlier_shard_eras.get(&shard).copied().unwrap_or(0)
+        })
     }
 
     /// Whether a stream's copy may be deleted. A true result is final, even on a lagging replica.
     pub fn is_generation_discarded(&self, stream: StreamId, generation: u32) -> bool {
+        if self.moves.last_generations.get(&stream).is_none_or(|last| generation > *last) {
+            return false;
+        }
         let row = self.stream(stream).or_else(|| self.stream_deletion(stream).map(|row| &row.stream));
         let is_target = |pending: &StreamMove| {
             pending.phase != MovePhase::Queued && pending.target.generation == generation
         };
-        self.moves.last_generations.get(&stream).is_some_and(|last| generation <= *last)
-            && row.is_none_or(|row| row.generation() != generation)
+        row.is_none_or(|row| row.generation() != generation)
             && !self.moves.get(stream).is_some_and(is_target)
             && self
                 .moves

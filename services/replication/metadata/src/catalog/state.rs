@@ -333,7 +333,7 @@ impl Catalog {
         TieringPolicy::from_labels(&row.settings.labels)
     }
 
-    /// Returns a stream's row in `region`, or version 0, from which the first commit starts.
+    /// Returns a stream's row in `region`, or an empty one, from which the first commit starts.
     pub fn tier_or_empty(&self, stream: &StreamRow, region: RegionId) -> Arc<StreamTier> {
         self.tiers.get(stream.id, region).cloned().unwrap_or_else(|| {
             Arc::new(StreamTier {
@@ -341,6 +341,8 @@ impl Catalog {
                 tenant: stream.tenant,
                 region,
                 first_shard: stream.first_shard(),
+                // A region returns to a stream by a move, and must not repeat the versions that it has erased.
+                version: u64::from(stream.generation()) << 32,
                 ..StreamTier::default()
             })
         })
@@ -359,16 +361,33 @@ impl Catalog {
         self.restores.restored_before(lane.stream).era() + self.era_increase_of(lane)
     }
 
+    /// Returns the number in the era fence of a lane's shard. It rises with the lane's era, and equals it unless a move
+    /// has put lanes of different eras into one shard.
+    pub fn fence_era_of(&self, lane: Lane) -> u32 {
+        let row = if self.may_have_era_increase(lane.stream) { self.stream(lane.stream) } else { None };
+        let placement = row.and_then(|row| row.placement.as_ref());
+        self.era_of(lane) + placement.map_or(0, |placement| placement.eras_below_fence(lane))
+    }
+
+    /// Whether a restore, or a move that lost its source, may have raised the eras of a stream's lanes.
+    pub(super) fn may_have_era_increase(&self, stream: StreamId) -> bool {
+        !self.restores.shard_eras.is_empty() || self.moves.last_generations.contains_key(&stream)
+    }
+
     /// Returns the part of a lane's era that restores of shards and regions have caused.
     pub(super) fn era_increase_of(&self, lane: Lane) -> u32 {
-        let shard = if self.restores.shard_eras.is_empty() { None } else { self.shard_of(lane) };
+        let shard = if self.may_have_era_increase(lane.stream) { self.shard_of(lane) } else { None };
         let Some(shard) = shard else { return 0 };
         let increase = self.restores.era_increase(shard, lane.stream);
         let placement = self.stream(lane.stream).and_then(|row| row.placement.as_ref());
-        placement.map_or(increase, |placement| placement.era_increase(lane.origin, shard, increase))
+        placement.map_or(increase, |placement| {
+            placement
+                .era_increase(lane.origin, shard, increase)
+                .saturating_sub(placement.eras_below_fence(lane))
+        })
     }
 
-    /// Returns the highest [`Catalog::era_increase_of`] among an origin's lanes of a stream.
+    /// Returns the highest era increase among the fences of an origin's lanes of a stream.
     pub(super) fn highest_era_increase(&self, stream: &StreamRow, origin: meridian_types::Origin) -> u32 {
         let increase_of = |no: u32| {
             let shard = self.shard_of_row(stream, origin, Partition(no))?;
@@ -383,9 +402,9 @@ impl Catalog {
         (0..stream.settings.partitions).filter_map(increase_of).max().unwrap_or(0)
     }
 
-    /// Returns the highest [`Catalog::era_of`] among the stream's lanes.
+    /// Returns the highest [`Catalog::fence_era_of`] among the stream's lanes.
     pub fn highest_era_of(&self, stream: &StreamRow) -> u32 {
-        let origins = self.origins_of(stream).filter(|_| !self.restores.shard_eras.is_empty());
+        let origins = self.origins_of(stream).filter(|_| self.may_have_era_increase(stream.id));
         self.restores.restored_before(stream.id).era()
             + origins.map(|origin| self.highest_era_increase(stream, origin)).max().unwrap_or(0)
     }

@@ -1,0 +1,112 @@
+//! Decides which streams and tenants share their shards.
+//!
+//! A set with one owner changes its regions without a copy, but costs idle CPU and shard numbers. Numbers are never
+//! reused, because erasing a shard is final. As they run low, pools are reused instead, so creations use up no more.
+
+use meridian_types::feature_level::FeatureLevel;
+use meridian_types::{Priority, RegionId, ShardRange, TenantId};
+
+use super::error::CatalogError;
+use super::rows::StreamRow;
+use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
+use super::shard_set_rules::{
+    MAX_SHARDS_IN_SETS, RegionRestriction, SHARDS_PER_SET, create_shard_set, has_regions_and_priority,
+    shards_for_new_set, shards_in_use, tenant_shard_set,
+};
+use super::state::Catalog;
+
+/// Maximum number of streams that get a set of their own.
+const MAX_OWN_SETS: usize = 16;
+/// Like `MAX_OWN_SETS`, among the streams with the same regions and priority.
+const MAX_EQUAL_OWN_SETS: usize = 4;
+/// Once this many numbers are allocated, all new streams share pools, and empty pools are kept.
+const SHARD_NUMBERS_FOR_STREAMS: u16 = 8192;
+/// Once this many numbers are allocated, new tenants share pools too.
+const SHARD_NUMBERS_FOR_TENANTS: u16 = 49_152;
+pub(super) const MAX_EMPTY_POOLS: usize = 64;
+
+pub(super) fn may_create_own_set(catalog: &Catalog, regions: &RegionRestriction, priority: Priority) -> bool {
+    let own_sets = || catalog.shard_sets().filter(|set| matches!(set.owner, ShardSetOwner::Streams(_)));
+    catalog.shard_sets.allocated_shard_count < SHARD_NUMBERS_FOR_STREAMS
+        && own_sets().count() < MAX_OWN_SETS
+        && own_sets().filter(|set| has_regions_and_priority(catalog, set.id(), regions, priority)).count()
+            < MAX_EQUAL_OWN_SETS
+}
+
+/// Half of the shards are reserved for pools and `shard grow`.
+fn may_create_tenant_set(catalog: &Catalog) -> bool {
+    catalog.shard_sets.allocated_shard_count < SHARD_NUMBERS_FOR_TENANTS
+        && shards_in_use(catalog) < MAX_SHARDS_IN_SETS / 2
+}
+
+/// Chooses the shards of a tenant that has no streams.
+pub(super) fn assign_shards_to_tenant(
+    catalog: &mut Catalog,
+    tenant: TenantId,
+    regions: RegionRestriction,
+) -> Result<ShardRange, CatalogError> {
+    if may_create_tenant_set(catalog) || !catalog.has_feature_level(FeatureLevel::V0_4) {
+        let count = shards_for_new_set(catalog);
+        return create_shard_set(catalog, count, regions, Priority::Normal, ShardSetOwner::Tenant(tenant));
+    }
+    let pool = largest_pool(catalog, &ShardSetOwner::Pool, &regions, Priority::Normal, |_| true);
+    pool.map_or_else(
+        || create_shard_set(catalog, SHARDS_PER_SET, regions, Priority::Normal, ShardSetOwner::Pool),
+        Ok,
+    )
+}
+
+/// Returns the largest suitable pool, or one with `count` shards, other than the stream's current one.
+pub(super) fn find_or_create_pool(
+    catalog: &mut Catalog,
+    row: &StreamRow,
+    regions: RegionRestriction,
+    count: Option<u16>,
+) -> Result<ShardRange, CatalogError> {
+    let priority = row.settings.priority;
+    let is_suitable = |shards: &ShardRange| {
+        Some(*shards) != row.shard_set_shards && count.is_none_or(|count| count == shards.count)
+    };
+    let find = |owner: &ShardSetOwner| largest_pool(catalog, owner, &regions, priority, is_suitable);
+    let tenant_pool = ShardSetOwner::TenantPool(row.tenant);
+    let follows_tenant = row.settings.regions.is_empty()
+        && tenant_shard_set(catalog, row.tenant).is_some_and(|set| set.follows_tenant())
+        && (may_create_tenant_set(catalog) || find(&tenant_pool).is_some());
+    let owner = if follows_tenant { tenant_pool } else { ShardSetOwner::Pool };
+    match find(&owner) {
+        Some(shards) => Ok(shards),
+        None => create_shard_set(catalog, count.unwrap_or(SHARDS_PER_SET), regions, priority, owner),
+    }
+}
+
+fn largest_pool(
+    catalog: &Catalog,
+    owner: &ShardSetOwner,
+    regions: &RegionRestriction,
+    priority: Priority,
+    is_suitable: impl Fn(&ShardRange) -> bool,
+) -> Option<ShardRange> {
+    catalog
+        .shard_sets()
+        .filter(|set| set.owner == *owner && has_regions_and_priority(catalog, set.id(), regions, priority))
+        .map(|set| set.shards)
+        .filter(is_suitable)
+        .max_by_key(|shards| shards.count)
+}
+
+/// Whether an unused set is kept for later streams. It must not delay a region that drains it.
+pub(super) fn is_reusable_pool(catalog: &Catalog, set: &ShardSetRow) -> bool {
+    let is_pool = match set.owner {
+        ShardSetOwner::Pool => true,
+        ShardSetOwner::TenantPool(tenant) => catalog.tenant(tenant).is_some(),
+        _ => false,
+    };
+    let is_lasting = |(region, membership): (&RegionId, &ShardSetMembership)| {
+        *membership == ShardSetMembership::Active
+            && catalog.region(*region).is_some_and(|row| row.removal.is_none())
+    };
+    is_pool
+        && catalog.shard_sets.allocated_shard_count >= SHARD_NUMBERS_FOR_STREAMS
+        && set.shards.count <= SHARDS_PER_SET
+        && set.regions.iter().flatten().all(is_lasting)
+}

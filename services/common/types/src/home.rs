@@ -265,6 +265,15 @@ impl StreamHome {
         segments.map(|segment| segment.origin).chain([self.origin]).collect()
     }
 
+    /// Returns the total length of a partition's holes.
+    pub fn hole_length(&self, partition: Partition) -> u64 {
+        self.segments
+            .iter()
+            .filter(|segment| segment.is_hole())
+            .map(|hole| hole.end_offset(partition).0)
+            .sum()
+    }
+
     /// Whether the last move to another origin was forced.
     pub fn was_moved_by_force(&self) -> bool {
         let is_earlier_home =

@@ -45,9 +45,7 @@ pub fn add_trailing_holes(former_home: &StreamHome, previous: &mut Cut, cut: &mu
         .filter(|&(origin, partition, end)| previous.get(origin, partition) < end)
         .collect();
     for (_, partition, _) in advanced {
-        let holes = former_home.segments.iter().filter(|segment| segment.is_hole());
-        let length =
-            Offset(holes.filter_map(|hole| hole.ends.get(partition.0 as usize)).map(|length| length.0).sum());
+        let length = Offset(former_home.hole_length(partition));
         previous.advance(HOLE_ORIGIN, partition, length);
         cut.advance(HOLE_ORIGIN, partition, length);
     }

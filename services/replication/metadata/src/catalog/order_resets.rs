@@ -79,19 +79,25 @@ pub(super) fn record_lost_voters(catalog: &mut Catalog, stream: StreamId) {
     }
 }
 
-/// Adds a hole after the last cut of a stream that has just been converted, if it has ever lost cuts. The cuts have holes
-/// only in the partitions that they advanced after a loss.
+/// Adds a hole after the last cut of a stream that has just been converted, if it has ever lost cuts, or if a partition
+/// still lacks a hole of its former home. The cuts have holes only in the partitions that they advanced afterwards.
 pub(super) fn add_hole_after_conversion(catalog: &Catalog, row: &StreamRow, home: &mut StreamHome) {
     let (loss_count, index) = (catalog.restores.order_loss_count(row.id), home.frozen_segments().count());
-    let Some(first) = home.segments.get(index).filter(|_| loss_count > 0) else { return };
     let partitions = || (0..row.settings.partitions).map(Partition);
+    let trailing_hole = |partition: Partition| {
+        let former_length =
+            catalog.homes.former_home(row.id).map_or(0, |former| former.hole_length(partition));
+        former_length.saturating_sub(home.hole_length(partition))
+    };
+    let needs_hole = loss_count > 0 || partitions().any(|partition| trailing_hole(partition) > 0);
+    let Some(first) = home.segments.get(index).filter(|_| needs_hole) else { return };
     let lengths = partitions().map(|partition| {
         // The lost cuts may have had an earlier hole, or a lane's jump to its era.
         let jumps = catalog.origins_of(row).map(|origin| {
             let end = home.frozen_end(partition, origin);
             end.advanced_to_era(catalog.era_of(Lane { stream: row.id, partition, origin })).0 - end.0
         });
-        Offset(loss_count * (HOLE_LENGTH + jumps.sum::<u64>()))
+        Offset(trailing_hole(partition) + loss_count * (HOLE_LENGTH + jumps.sum::<u64>()))
     });
     let hole = Segment { origin: HOLE_ORIGIN, kind: SegmentKind::Late, ends: lengths.collect(), ..*first };
     // A term ends with its first segment, so an empty one ends the ordered stream's Kafka leader epoch at the last cut.

@@ -63,7 +63,16 @@ pub async fn export_order(
             before.lane_offsets().for_each(|(origin, partition, end)| prefix.advance(origin, partition, end));
         }
     }
-    let saved = saved_order(order.home().map(Arc::as_ref), &prefix);
+    let mut saved = saved_order(order.home().map(Arc::as_ref), &prefix);
+    let catalog = sequencer.read_router.catalog().state();
+    if let Some(former) = catalog.homes().former_home(stream.id) {
+        saved.term = saved.term.max(former.term.into());
+    }
+    if let Some(history) = catalog.homes().regional_history(stream.id) {
+        let term = history.regional_segments().next().map(|first| u32::from(first.term));
+        saved.regional_segments = saved_order(Some(history.as_ref()), &prefix).segments;
+        saved.regional_segments.retain(|segment| Some(segment.term) == term);
+    }
     Ok(v1::GetStreamOrderResponse { order: Some(saved), ..Default::default() })
 }
 
@@ -94,7 +103,7 @@ fn saved_order(home: Option<&StreamHome>, ends: &Cut) -> v1::SavedOrder {
             ends: offsets.map(|end| end.0).collect(),
         });
     }
-    v1::SavedOrder { segments, term }
+    v1::SavedOrder { segments, term, regional_segments: Vec::new() }
 }
 
 async fn export_cuts(

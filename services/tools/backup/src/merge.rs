@@ -2,7 +2,8 @@
 //!
 //! A backup's packs hold batches in the order in which they were read, so one lane can be far ahead of another. A
 //! merging restore gives every event a new HLC, so it must publish the events in the order that latest-by-key uses:
-//! by original HLC, then origin, then partition. The packs of a [home stream](crate::homes) are already in order.
+//! by original HLC, then origin, then partition. The packs of a [home stream](crate::homes) are already in order,
+//! except for the events that it received as an ordinary stream.
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
@@ -34,8 +35,12 @@ pub(crate) struct MergedBatches<'a> {
 
 impl<'a> MergedBatches<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
-        let events = entry.lanes.iter().map(|lane| (lane.lane, lane.end_position.event_count));
-        let lanes = LaneQueues::new(events, is_restored_in_pack_order(entry), MAX_QUEUED_BYTES);
+        let keeps_pack_order = is_restored_in_pack_order(entry);
+        let lanes = entry.lanes.iter().map(|lane| {
+            let merged_end = if keeps_pack_order { regional_end(entry, lane.lane) } else { u64::MAX };
+            (lane.lane, lane.end_position.event_count, merged_end)
+        });
+        let lanes = LaneQueues::new(lanes, MAX_QUEUED_BYTES);
         Self { entry, packs: archive.read_packs(entry).boxed(), lanes }
     }
 
@@ -66,6 +71,13 @@ impl<'a> MergedBatches<'a> {
         }
         self.lanes.pop().map_err(spill_file_error)
     }
+}
+
+/// Returns the end of the events that a lane received while its stream was ordinary, or 0 if it was not converted.
+fn regional_end(entry: &StreamEntry, lane: LaneKey) -> u64 {
+    let segments = entry.order.iter().flat_map(|order| &order.0.regional_segments);
+    let own = segments.filter(|segment| segment.origin == Some(lane.origin().into()));
+    own.filter_map(|segment| segment.ends.get(lane.partition.0 as usize).copied()).max().unwrap_or(0)
 }
 
 /// Decodes the events of a batch.
@@ -100,8 +112,10 @@ struct QueuedBatch {
 #[derive(Default)]
 struct LaneQueue {
     batches: VecDeque<QueuedBatch>,
-    /// The number of the lane's events that have not been read from the packs yet.
+    /// The number of the lane's events that have not been read from the packs yet, or 0 once `merged_end` is reached.
     unread_event_count: u64,
+    /// The offset from which the lane's batches keep the order of the packs.
+    merged_end: u64,
 }
 
 impl LaneQueue {
@@ -111,42 +125,39 @@ impl LaneQueue {
     }
 }
 
-/// A lane, or `None` for the single queue of a stream whose packs are already in order.
-type QueueKey = Option<(Origin, Partition)>;
-
-/// Per-lane queues that merge batches into HLC order, although the batches of different lanes arrive interleaved.
+/// Merges the start of each lane into HLC order, although the batches of different lanes arrive interleaved. The other
+/// batches follow in the order of the packs.
 #[derive(Default)]
 struct LaneQueues {
-    lanes: HashMap<QueueKey, LaneQueue>,
-    merge: LaneMerge<QueueKey>,
-    keeps_pack_order: bool,
+    lanes: HashMap<(Origin, Partition), LaneQueue>,
+    merge: LaneMerge<(Origin, Partition)>,
+    in_pack_order: VecDeque<QueuedBatch>,
+    /// The number of events in all lanes that have not been read from the packs yet.
+    unread_event_count: u64,
     free_memory_bytes: usize,
     spill_file: Option<File>,
 }
 
 impl LaneQueues {
-    /// Creates the queues, given the number of events in each lane.
-    fn new(
-        events: impl Iterator<Item = (LaneKey, u64)>,
-        keeps_pack_order: bool,
-        free_memory_bytes: usize,
-    ) -> Self {
-        let mut queues = Self { keeps_pack_order, free_memory_bytes, ..Self::default() };
-        for (lane, event_count) in events {
-            let key = queues.key_of(lane);
-            let queue = queues.lanes.entry(key).or_default();
-            queue.unread_event_count += event_count;
-            queues.merge.set_head(key, queue.head());
+    /// Creates the queues, given each lane's number of events and its [`LaneQueue::merged_end`].
+    fn new(lanes: impl Iterator<Item = (LaneKey, u64, u64)>, free_memory_bytes: usize) -> Self {
+        let mut queues = Self { free_memory_bytes, ..Self::default() };
+        for (lane, unread_event_count, merged_end) in lanes {
+            queues.unread_event_count += unread_event_count;
+            if merged_end > 0 {
+                let queue = LaneQueue { batches: VecDeque::new(), unread_event_count, merged_end };
+                queues.merge.set_head((lane.origin(), lane.partition), queue.head());
+                queues.lanes.insert((lane.origin(), lane.partition), queue);
+            }
         }
         queues
     }
 
-    fn key_of(&self, lane: LaneKey) -> QueueKey {
-        (!self.keeps_pack_order).then_some((lane.origin(), lane.partition))
-    }
-
     fn needs_input(&self) -> bool {
-        self.merge.lanes().next().is_some_and(|(_, head)| !head.is_read)
+        match self.merge.lanes().next() {
+            Some((_, head)) => !head.is_read,
+            None => self.in_pack_order.is_empty() && self.unread_event_count > 0,
+        }
     }
 
     fn push(&mut self, mut batch: PackedBatch) -> io::Result<()> {
@@ -161,21 +172,31 @@ impl LaneQueues {
             file.write_all(&bytes)?;
             Some((spill_file_offset, bytes.len()))
         };
-        let key = self.key_of(batch.lane);
+        let (key, offset, event_count) =
+            ((batch.lane.origin(), batch.lane.partition), batch.base_offset.0, u64::from(batch.event_count));
+        self.unread_event_count = self.unread_event_count.saturating_sub(event_count);
         let queue = self.lanes.entry(key).or_default();
-        queue.unread_event_count = queue.unread_event_count.saturating_sub(batch.event_count.into());
-        queue.batches.push_back(QueuedBatch { batch, spill_location });
+        let has_more = offset + event_count < queue.merged_end;
+        queue.unread_event_count =
+            if has_more { queue.unread_event_count.saturating_sub(event_count) } else { 0 };
+        let batches = if offset < queue.merged_end { &mut queue.batches } else { &mut self.in_pack_order };
+        batches.push_back(QueuedBatch { batch, spill_location });
         self.merge.set_head(key, queue.head());
         Ok(())
     }
 
-    /// Removes and returns the oldest queued batch. [`Self::needs_input`] must be false.
+    /// Removes and returns the next batch. [`Self::needs_input`] must be false.
     fn pop(&mut self) -> io::Result<Option<PackedBatch>> {
-        let Some((key, _)) = self.merge.lanes().next() else { return Ok(None) };
-        let queue = self.lanes.entry(key).or_default();
-        let QueuedBatch { mut batch, spill_location } =
-            queue.batches.pop_front().expect("a head is a queued batch");
-        self.merge.set_head(key, queue.head());
+        let oldest = self.merge.lanes().next();
+        let next = if let Some((key, _)) = oldest {
+            let queue = self.lanes.entry(key).or_default();
+            let first = queue.batches.pop_front().expect("a head is a queued batch");
+            self.merge.set_head(key, queue.head());
+            Some(first)
+        } else {
+            self.in_pack_order.pop_front()
+        };
+        let Some(QueuedBatch { mut batch, spill_location }) = next else { return Ok(None) };
         self.free_memory_bytes += batch.bytes.len();
         if let Some((position, length)) = spill_location {
             let (file, mut bytes) = (self.spill_file()?, vec![0; length]);
@@ -204,7 +225,7 @@ mod tests {
         fn merges_any_interleaving_into_storage_order(
             steps in prop::collection::vec((0u32..2, 1u16..3, 1u16..3, 0u64..50), 0..60),
             memory in 0usize..100,
-            keeps_pack_order in any::<bool>(),
+            regional_end in prop_oneof![Just(0), 1u64..30, Just(u64::MAX)],
         ) {
             let (mut clocks, mut events) = (HashMap::<LaneKey, u64>::new(), HashMap::<LaneKey, u64>::new());
             let mut batches = Vec::new();
@@ -216,7 +237,9 @@ mod tests {
                 let bytes = Bytes::copy_from_slice(&number.to_be_bytes());
                 batches.push(PackedBatch { lane, hlc: Hlc(clocks[&lane]), base_offset: Offset(number), event_count: 1, bytes });
             }
-            let mut queues = LaneQueues::new(events.into_iter(), keeps_pack_order, memory);
+            let merged_end = |lane: LaneKey| regional_end.saturating_mul(lane.region.0.into());
+            let lanes = events.into_iter().map(|(lane, count)| (lane, count, merged_end(lane)));
+            let mut queues = LaneQueues::new(lanes, memory);
             let (mut input, mut merged) = (batches.iter().cloned(), Vec::new());
             loop {
                 while queues.needs_input() {
@@ -225,9 +248,10 @@ mod tests {
                 let Some(batch) = queues.pop().unwrap() else { break };
                 merged.push(batch);
             }
-            if !keeps_pack_order {
-                batches.sort_by_key(|batch| (batch.hlc, batch.lane.origin(), batch.lane.partition));
-            }
+            batches.sort_by_key(|batch| {
+                let is_merged = batch.base_offset.0 < merged_end(batch.lane);
+                (!is_merged, is_merged.then_some((batch.hlc, batch.lane.origin(), batch.lane.partition)))
+            });
             prop_assert_eq!(merged, batches);
             prop_assert_eq!(queues.free_memory_bytes, memory);
         }

@@ -31,7 +31,7 @@ fn source_order(entry: &StreamEntry) -> Result<v1::SavedOrder, String> {
         term: 1,
         ends: (0..entry.partitions).map(|no| ends.next(origin, Partition(no)).0).collect(),
     });
-    Ok(v1::SavedOrder { segments: segments.collect(), term: 1 })
+    Ok(v1::SavedOrder { segments: segments.collect(), term: 1, ..Default::default() })
 }
 
 /// Returns the `order` for `EndStreamRestore`, or the reason why the lanes must be merged. `settings` are those of the
@@ -53,10 +53,16 @@ pub(crate) fn restored_order(
     Ok(order.encode_to_vec().into())
 }
 
-/// An origin that has no target has no events, so its segments become holes.
 fn map_order(mut order: v1::SavedOrder, origins: &OriginMap) -> v1::SavedOrder {
+    map_segments(&mut order.segments, origins);
+    map_segments(&mut order.regional_segments, origins);
+    order
+}
+
+/// An origin that has no target has no events, so its segments become holes.
+fn map_segments(segments: &mut [v1::SavedSegment], origins: &OriginMap) {
     let mut lane_ends: BTreeMap<(Origin, usize), u64> = BTreeMap::new();
-    for segment in &mut order.segments {
+    for segment in segments {
         let Ok(source) = parse_origin(segment.origin.as_ref()) else { continue };
         if let Some(&target) = origins.get(&source) {
             segment.origin = Some(target.into());
@@ -68,7 +74,6 @@ fn map_order(mut order: v1::SavedOrder, origins: &OriginMap) -> v1::SavedOrder {
             }
         }
     }
-    order
 }
 
 /// Returns the last era that the source's stream offsets can have reached. They are sums of holes and of one offset per
@@ -200,7 +205,7 @@ mod tests {
             term: 1,
             ends: vec![end],
         });
-        v1::SavedOrder { segments: segments.collect(), term: 1 }
+        v1::SavedOrder { segments: segments.collect(), term: 1, ..Default::default() }
     }
 
     #[test]

@@ -165,7 +165,7 @@ async fn append_records(
     Ok(())
 }
 
-/// Checks that the stored cuts end with the events that they order. For a home stream, returns the catalog's change.
+/// Checks that the stored cuts end with the events that they order. Returns the catalog's change, if one is needed.
 ///
 /// # Errors
 /// `order` is invalid, or the cuts end elsewhere.
@@ -213,7 +213,7 @@ pub async fn check_restored_order(
         }
     }
     let (ends, home_revision) = (ends.to_bytes().into(), home.revision);
-    Ok((!home.is_ordered()).then_some(v1::CatalogRestoredOrder {
+    Ok((!home.is_ordered() || saved.term > 1).then_some(v1::CatalogRestoredOrder {
         saved: Some(saved),
         ends,
         home_revision,

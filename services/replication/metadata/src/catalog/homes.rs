@@ -30,7 +30,7 @@ pub struct StreamHomes {
     pub(super) frozen_orders: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     pub(super) former_homes: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     /// Keeps the regional segments that frozen segments have replaced.
-    regional_histories: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    pub(super) regional_histories: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
     /// Each stream's last conversion. A cancelled one stays too, because its move fences do.
     pub(super) conversions: RedBlackTreeMapSync<StreamId, v1::CatalogConversion>,
     /// Indexes the streams with a pending conversion.

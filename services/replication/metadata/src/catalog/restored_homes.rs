@@ -24,19 +24,32 @@ pub(super) fn install_order(
     at: Timestamp,
 ) -> Result<(), CatalogError> {
     let (_, old) = require_stream_home(catalog, stream.id)?;
-    if old.is_ordered() || old.pending_move.is_some() || old.revision != order.home_revision {
+    if !old.is_ordered() && (old.pending_move.is_some() || old.revision != order.home_revision) {
         return Err(stream_home_error(format!(
             "the home of stream {} moved at the end of its restore; run the command again",
             stream.name
         )));
     }
     let (saved, ends) = (order.saved.clone().unwrap_or_default(), parse_cursor(&order.ends)?);
-    let home = restored_home(&old, &saved, &ends, stream.settings.partitions, at).map_err(|problem| {
+    let malformed = |problem: &str| {
         malformed_error(format!(
             "cannot restore the order of stream {}: {problem}; delete the stream, and restore it again",
             stream.name
         ))
-    })?;
+    };
+    let former =
+        restored_former_home(&old, &saved, &ends, stream.settings.partitions, at).map_err(malformed)?;
+    if old.is_ordered() {
+        // Kafka's leader epoch must not decrease.
+        let term = catalog.homes.former_home(stream.id).map_or(1, |known| known.term).max(former.term);
+        catalog.homes.regional_histories.remove_mut(&stream.id);
+        catalog.homes.former_homes.insert_mut(stream.id, Arc::new(StreamHome { term, ..former }));
+        return Ok(());
+    }
+    let home = restored_home(&old, &saved, &ends, stream.settings.partitions, at).map_err(malformed)?;
+    if !former.segments.is_empty() {
+        catalog.homes.regional_histories.insert_mut(stream.id, Arc::new(former));
+    }
     if home == old {
         return Ok(());
     }
@@ -54,6 +67,29 @@ pub(super) fn install_order(
     }
     catalog.homes.insert(stream.id, home);
     Ok(())
+}
+
+/// Returns a home with the saved term and only the regional segments. It has no voters, because a restored stream has
+/// no forwarded batches to look for.
+fn restored_former_home(
+    old: &StreamHome,
+    saved: &v1::SavedOrder,
+    ends: &Cursor,
+    partitions: u32,
+    ended_at: Timestamp,
+) -> Result<StreamHome, &'static str> {
+    let mut regional_ends = Cursor::start(ends.stream);
+    for segment in &saved.regional_segments {
+        let Ok(origin) = parse_origin(segment.origin.as_ref()) else { continue };
+        for (partition, &end) in (0..partitions).map(Partition).zip(&segment.ends) {
+            regional_ends.advance(origin, partition, Offset(end).min(ends.next(origin, partition)));
+        }
+    }
+    let regional =
+        v1::SavedOrder { segments: saved.regional_segments.clone(), term: saved.term, ..Default::default() };
+    let home =
+        restored_home(&StreamHome::new(old.origin, false), &regional, &regional_ends, partitions, ended_at)?;
+    Ok(StreamHome { term: saved.term as u16, revision: 0, ..home })
 }
 
 /// Returns `old` with the saved segments, cut off at `ends`. No segment is late or forced: a backup has late events as
@@ -159,7 +195,7 @@ mod tests {
         ends.set(EU, Partition(0), Offset(eu_end));
         restored_home(
             &StreamHome::new(US, false),
-            &v1::SavedOrder { segments: segments.collect(), term },
+            &v1::SavedOrder { segments: segments.collect(), term, ..Default::default() },
             &ends,
             1,
             Timestamp(1),

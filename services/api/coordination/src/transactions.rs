@@ -7,6 +7,7 @@
 //! A row's key is the concatenation of the kind byte 5, the tenant id as a `u32` and the transactional id.
 
 pub mod adoption;
+mod drains;
 mod holds;
 mod shard_restores;
 mod stamps;
@@ -102,6 +103,8 @@ pub struct TransactionTable {
     holds: BTreeMap<(TenantId, bool), CommitHold>,
     /// Each tenant's token since its last commit, and the table's revision when it was issued.
     hold_tokens: BTreeMap<TenantId, (u64, u64)>,
+    /// The time until which each stream accepts no new transactions.
+    drains: BTreeMap<StreamId, Instant>,
     /// The number of the last shard restore against which all rows have been checked.
     last_shard_restore: u32,
     unwritten_rows: Vec<StateRow>,
@@ -250,6 +253,7 @@ impl TransactionTable {
             Some(Ask::Init(init)) => {
                 self.init_producer(key, request, init, now).map(|producer| response.producer = Some(producer))
             }
+            Some(Ask::Add(add)) if self.adds_draining_stream(&key, add, now.instant) => Err(Refusal::Ending),
             Some(Ask::Add(add)) => self
                 .get_for_producer(&key, request)
                 .and_then(|stored| self.add_to_transaction(key, stored, add, now)),
@@ -286,6 +290,7 @@ impl TransactionTable {
                 self.hold_commits(tenant, hold, now.instant).map(|token| response.hold_token = token)
             }
             Some(Ask::Release(hold)) => self.release_commits(tenant, hold, now.instant),
+            Some(Ask::Drain(drain)) => self.drain_stream(*drain, now.instant),
             None => Err(Refusal::WrongState),
         };
         response.set_refusal(result.err().unwrap_or_default());

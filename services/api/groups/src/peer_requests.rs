@@ -38,7 +38,13 @@ pub async fn handle_peer_group_request(
             | Ask::ContentKey(_)
             | Ask::HandOver(_)
             | Ask::Transaction(v1::TransactionRequest {
-                ask: Some(Operation::AbortForFailover(_) | Operation::Hold(_) | Operation::Release(_)),
+                ask:
+                    Some(
+                        Operation::AbortForFailover(_)
+                        | Operation::Hold(_)
+                        | Operation::Release(_)
+                        | Operation::Drain(_),
+                    ),
                 ..
             }),
         ) => manager.send_to_coordinator(&id, request).await,

@@ -63,7 +63,10 @@ impl ProtocolSession {
             Some(Ask::Init(_)) => gateway.require_feature_level(FeatureLevel::Transactions).await?,
             Some(Ask::Add(add)) => self.authorize_add_to_transaction(add)?,
             Some(Ask::Commit(_) | Ask::MovingGroup(_) | Ask::List(_)) => {}
-            Some(Ask::Lingering(_) | Ask::AbortForFailover(_) | Ask::Hold(_) | Ask::Release(_)) | None => {
+            Some(
+                Ask::Lingering(_) | Ask::AbortForFailover(_) | Ask::Hold(_) | Ask::Release(_) | Ask::Drain(_),
+            )
+            | None => {
                 return Err(ApiError::new(
                     Reason::Internal,
                     "the requested transaction operation is missing or is reserved for Meridian's own nodes",

@@ -30,6 +30,8 @@ use crate::admin::Admin;
 
 /// How long a conversion keeps publishers paused, so that open transactions can end.
 const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long new transactions wait for the open ones before a conversion. Other publishers continue meanwhile.
+const TRANSACTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKGROUND_MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_GROUPS_IN_MESSAGE: usize = 10;
@@ -53,6 +55,19 @@ pub(crate) async fn convert_stream(
     ordered: bool,
 ) -> Result<(), ApiError> {
     check_mirrors(admin, row, home, ordered).boxed().await?;
+    let result = convert_in_stages(admin, row, home, ordered).boxed().await;
+    if !admin.is_dry_run() {
+        Box::pin(admin.groups().resume_transactions(row)).await;
+    }
+    result
+}
+
+async fn convert_in_stages(
+    admin: &Admin,
+    row: &StreamRow,
+    home: RegionId,
+    ordered: bool,
+) -> Result<(), ApiError> {
     let catalog = admin.catalog().state();
     if !ordered || catalog.homes().home_of_any_stream(row.id).is_some() {
         return convert_and_wait(admin, row, home, ordered).boxed().await;
@@ -80,6 +95,9 @@ async fn convert_and_wait(
             || catalog.homes().pending_conversion(row.id).is_some()
     };
     let _ = timeout(BACKGROUND_MOVE_TIMEOUT, applied.wait_for(is_idle)).await;
+    if !admin.is_dry_run() {
+        Box::pin(admin.groups().drain_transactions(row, TRANSACTION_DRAIN_TIMEOUT)).await;
+    }
     let begin = v1::CatalogBeginConversion { stream_id: row.id.0, region: home.0.into(), ordered };
     propose(admin, HomeChange::BeginConversion(begin)).await?;
     if admin.is_dry_run() {
@@ -309,9 +327,11 @@ async fn build_end_command(
     extents: &[StoredLaneExtent],
 ) -> Result<v1::CatalogEndConversion, ApiError> {
     let (catalog, mut ends) = (admin.catalog().state(), Cursor::start(row.id));
-    if let Some(lane) = lane_with_open_transaction(admin, extents) {
+    // A real conversion would first wait for the transactions that are open during a dry run.
+    if let Some(lane) = lane_with_open_transaction(admin, extents).filter(|_| !admin.is_dry_run()) {
         let failure = format!(
-            "a Kafka transaction is open in partition {} of region {}; pause the transactional producers, and try again",
+            "a Kafka transaction is open in partition {} of region {}, and did not end in time; pause its producer or \
+             shorten its transactions, and try again",
             lane.partition,
             catalog.origin_name(lane.origin)
         );

@@ -49,7 +49,7 @@ pub(crate) async fn select_survivors(
     gateway: &Gateway,
     key_table: &KeyTableBudget,
     stream: &CompactionHorizon,
-    horizons: Vec<LaneHorizon>,
+    mut horizons: Vec<LaneHorizon>,
     references: &BTreeMap<Lane, NodeId>,
 ) -> Result<Selection, PassError> {
     let order = with_read_timeout(gateway.sequencer().order_of(stream.compact_before.stream)).await?;
@@ -58,6 +58,12 @@ pub(crate) async fn select_survivors(
         {
             return Err(PassError::Unordered(lane));
         }
+    }
+    // The stream may have been converted since the caller read its horizon.
+    let catalog = gateway.catalog().state();
+    let current = catalog.compaction_horizon(stream.compact_before.stream);
+    if current.is_some_and(|current| stream.purge_generation < current.min_purge_generation) {
+        horizons.iter_mut().for_each(|horizon| horizon.purge_before = Offset::ZERO);
     }
     let has_order = order.is_some();
     let table_bytes = key_table.0.lock().await;

@@ -15,6 +15,7 @@ pub mod late_events;
 pub mod publish;
 pub mod quorum;
 pub mod quotas;
+pub mod regional_history;
 pub mod schemas;
 pub mod subscribe;
 pub mod system_events;

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use meridian_batch::{BatchView, with_offset_and_epoch};
 use meridian_gateway::Gateway;
 use meridian_gateway::late_events::resolve_late_kafka_batches;
+use meridian_gateway::regional_history::{hide_superseded_kafka_history, report_expired_history};
 use meridian_order::{ConsecutiveCuts, Cut};
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_sequencer::{OffsetBounds, StreamOrder};
@@ -147,7 +148,8 @@ impl ViewRead {
             // The offset is valid even if no event follows it yet. A lower end would make the client reset its offset.
             self.extend_bounds(&mut view, from);
         }
-        if has_gap && let Some(hole_end) = self.end_of_expired_history(gateway, &lanes) {
+        if has_gap && let Some((origin, hole_end)) = self.end_of_expired_history(gateway, &lanes) {
+            report_expired_history(gateway, Lane { origin, ..self.fetch.lane }, from..hole_end);
             view.hole_end = hole_end;
             if hole_end >= view.end_offset {
                 view.batches.push(LaneBatch::filler(from..hole_end, 0, LogEpoch(0)).batch);
@@ -162,6 +164,14 @@ impl ViewRead {
             let position = |origin| positions.get(origin, partition);
             view.start_offset = self.order.first_unread_offset(partition, position).await?;
             return Ok(view);
+        }
+        let fetches: Vec<LaneFetch> = self.stored_lane_fetches().collect();
+        for LaneFetch { lane, from_offset, .. } in fetches {
+            if let Some(read) = reads.get_mut(&lane.origin)
+                && !hide_superseded_kafka_history(gateway, lane, from_offset, &mut read.batches).await?
+            {
+                read.hole_end = Offset::ZERO;
+            }
         }
         if !self.compacted_ranges.is_empty() {
             (self.spans_to_read, view.hole_end) = self.find_spans_of_survivors(&reads).await?;
@@ -184,13 +194,13 @@ impl ViewRead {
         Ok(view)
     }
 
-    /// Returns the end of a gap in a converted stream's regional segments, if the reader should cross it like a hole. A
+    /// Returns the origin and the end of a gap in the regional segments, if the reader should cross it like a hole. A
     /// reported gap would make a Kafka client reset its offset, and skip retained events.
     fn end_of_expired_history(
         &self,
         gateway: &Gateway,
         lanes: &BTreeMap<Origin, OffsetBounds>,
-    ) -> Option<Offset> {
+    ) -> Option<(Origin, Offset)> {
         let (catalog, view, from) = (gateway.catalog().state(), self.fetch.lane, self.fetch.from_offset);
         let history = catalog.homes().regional_history(view.stream)?;
         let (span, local) = (history.span_at(view.partition, from), gateway.shard_host().local_origin());
@@ -203,9 +213,13 @@ impl ViewRead {
             && lanes.get(&local).is_some_and(|lane| {
                 (lane.start..=history.regional_end(view.partition, local)).contains(&from)
             });
+        // This region's groups start at other regions' oldest events. A reset would skip their own unread events.
+        let precedes_local_events = span.origin != local
+            && lanes.get(&local).is_some_and(|lane| lane.start < history.regional_end(view.partition, local));
         let is_regional = span.lane_end <= history.regional_end(view.partition, span.origin);
         let end = span.stream_offset(lanes.get(&span.origin)?.start);
-        (is_regional && end > from && (follows_other_region || may_be_lane_offset)).then_some(end)
+        (is_regional && end > from && (follows_other_region || may_be_lane_offset || precedes_local_events))
+            .then_some((span.origin, end))
     }
 
     /// Returns the spans of the batches in `reads`, up to the first offset that was not read. If there are none, also

@@ -1,6 +1,7 @@
 //! Consequences of converting a stream to another kind, above all for Kafka offsets.
 
 use meridian_metadata::catalog::{Catalog, StreamRow, possible_homes};
+use meridian_types::settings::CleanupPolicy;
 use meridian_types::{Offset, Origin, listed};
 use meridian_wire::v1::consequence::Kind::{ClientsStopped, GuaranteeWeakened, Irreversible};
 
@@ -53,12 +54,25 @@ pub(super) fn compare_kind(
     }
     if !keeps_all_offsets {
         let effect = format!(
-            "give new Kafka offsets to any events from {}, which follow those from {first}; committed offsets are \
-             translated, but those that applications store themselves are not, and a Kafka consumer can receive \
-             these events again or for the first time",
+            "give new Kafka offsets to any events from {}, which follow those from {first}; offsets that \
+             applications store themselves are not translated",
             listed(others.iter().map(|origin| before.origin_name(*origin)))
         );
         report.add(GuaranteeWeakened, stream, effect);
+        let effect = format!(
+            "deliver the retained events of all regions to every Kafka group; a group that has read events from outside \
+             {first} can receive all of those again, because one offset cannot skip them"
+        );
+        report.add(GuaranteeWeakened, stream, effect);
+        let effect = "report earlier events that expire unread in the node's log and metrics, but not always to Kafka consumers";
+        report.add(GuaranteeWeakened, stream, effect);
+        if CleanupPolicy::effective(&row.settings.labels, false).compact {
+            report.add(
+                Irreversible,
+                stream,
+                "compact each key across regions, so that only its newest event stays",
+            );
+        }
         let effect =
             "be one Kafka topic, so consumers of its region-prefixed topics must subscribe to the plain name";
         report.add(ClientsStopped, stream, effect);

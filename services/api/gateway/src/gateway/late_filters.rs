@@ -97,7 +97,7 @@ fn hash_key(key: &[u8]) -> u64 {
     hasher.finish()
 }
 
-fn decode(batch: LaneBatch) -> Result<BatchRecordIter, BatchError> {
+pub(crate) fn decode(batch: LaneBatch) -> Result<BatchRecordIter, BatchError> {
     decode_batch(clear_transactional_flag(batch.batch), &BatchLimits::FOR_STORED_BATCHES)
 }
 
@@ -378,7 +378,8 @@ impl FilterScan {
             let tail_start = Offset(span.lane_end.0.saturating_sub(RETRY_SEARCH_OFFSETS)).max(head_end);
             for range in [span.lane_start..head_end, tail_start..span.lane_end] {
                 let lane = Lane { origin: span.origin, ..lane };
-                let (batches, _) = self.fold(lane, range, FirstBatches::default(), FirstBatches::add).await?;
+                let (batches, _) =
+                    fold_lane(&self.reads, lane, range, FirstBatches::default(), FirstBatches::add).await?;
                 filter.fingerprints.extend(batches.fingerprints);
             }
             filter.fingerprints.extend(Box::pin(self.read_retry_rows(lane.partition, span)).await?);
@@ -409,12 +410,14 @@ impl FilterScan {
         }
         let search =
             RetryPartitions { late_partition: lane.partition, partition_counts, partitions: BTreeSet::new() };
-        let (search, _) = self.fold(lane, self.late_offsets(), search, RetryPartitions::add).await?;
+        let (search, _) =
+            fold_lane(&self.reads, lane, self.late_offsets(), search, RetryPartitions::add).await?;
         for partition in search.partitions {
             for span in spans_since_cut(&self.home, partition, &self.late_span) {
                 // Reading the span's last event fails until the span is mirrored.
                 let last = Offset(span.lane_end.0.saturating_sub(1)).max(span.lane_start);
-                self.fold(
+                fold_lane(
+                    &self.reads,
                     Lane { partition, origin: span.origin, ..lane },
                     last..span.lane_end,
                     (),
@@ -469,7 +472,8 @@ impl FilterScan {
     /// filter, because its outcome comes from the lane's index, even if its marker follows the late span.
     async fn find_key_statuses(&self) -> Result<Vec<KeyStatus>, PeerError> {
         let (lane, keys) = (self.key.lane, LateKeys::new(self.key, self.partition_counts()));
-        let (mut keys, late_gap_status) = self.fold(lane, self.late_offsets(), keys, LateKeys::add).await?;
+        let (mut keys, late_gap_status) =
+            fold_lane(&self.reads, lane, self.late_offsets(), keys, LateKeys::add).await?;
         let (cut_segment, mut gap_status) =
             (writing_segment(&self.home, &self.late_span), KeyStatus::Current);
         for partition in std::mem::take(&mut keys.partitions) {
@@ -481,7 +485,7 @@ impl FilterScan {
                 let visit =
                     if span.is_late { LateKeys::apply_newer_late_batch } else { LateKeys::apply_newer_batch };
                 let (updated_keys, status) =
-                    self.fold(lane, span.lane_start..span.lane_end, keys, visit).await?;
+                    fold_lane(&self.reads, lane, span.lane_start..span.lane_end, keys, visit).await?;
                 (keys, gap_status) = (updated_keys, gap_status.max(status));
             }
         }
@@ -498,83 +502,78 @@ impl FilterScan {
         }
         Ok(statuses)
     }
+}
 
-    /// Whether an unreachable region may store offsets that a read has just skipped.
-    fn has_unreachable_holder(&self, lane: Lane, skipped: Range<Offset>) -> bool {
-        let (reads, catalog) = (&self.reads, self.reads.catalog().state());
-        let is_trimmed = skipped.end <= reads.first_untrimmed_offset(lane);
-        let Some(stream) = catalog.stream(lane.stream).filter(|_| !is_trimmed) else { return false };
-        let is_within_retention = reads
-            .gaps_within_retention(lane.stream)
-            .iter()
-            .any(|gap| gap.lane == lane && gap.start_offset < skipped.end && skipped.start < gap.end_offset);
-        let local = catalog.retention_policy(lane.stream, reads.shard_host().local_origin().region);
-        catalog.regions().any(|region| {
-            let remote = catalog.retention_policy(lane.stream, region.id);
-            let retains_more = remote.max_age.unwrap_or(Duration::MAX)
-                > local.max_age.unwrap_or(Duration::MAX)
-                || remote.max_bytes_per_lane.unwrap_or(u64::MAX)
-                    > local.max_bytes_per_lane.unwrap_or(u64::MAX);
-            let nodes = reads.nodes_in(|id| id == region.id);
-            (is_within_retention || retains_more)
-                && stores_stream(&catalog, region.id, stream)
-                && !region.is_removed()
-                && !nodes.is_empty()
-                && nodes.iter().all(|node| reads.unreachable_nodes().contains(*node))
-        })
-    }
+/// Whether an unreachable region may store offsets that a read has just skipped.
+fn has_unreachable_holder(reads: &ReadRouter, lane: Lane, skipped: Range<Offset>) -> bool {
+    let catalog = reads.catalog().state();
+    let is_trimmed = skipped.end <= reads.first_untrimmed_offset(lane);
+    let Some(stream) = catalog.stream(lane.stream).filter(|_| !is_trimmed) else { return false };
+    let is_within_retention = reads
+        .gaps_within_retention(lane.stream)
+        .iter()
+        .any(|gap| gap.lane == lane && gap.start_offset < skipped.end && skipped.start < gap.end_offset);
+    let local = catalog.retention_policy(lane.stream, reads.shard_host().local_origin().region);
+    catalog.regions().any(|region| {
+        let remote = catalog.retention_policy(lane.stream, region.id);
+        let retains_more = remote.max_age.unwrap_or(Duration::MAX) > local.max_age.unwrap_or(Duration::MAX)
+            || remote.max_bytes_per_lane.unwrap_or(u64::MAX) > local.max_bytes_per_lane.unwrap_or(u64::MAX);
+        let nodes = reads.nodes_in(|id| id == region.id);
+        (is_within_retention || retains_more)
+            && stores_stream(&catalog, region.id, stream)
+            && !region.is_removed()
+            && !nodes.is_empty()
+            && nodes.iter().all(|node| reads.unreachable_nodes().contains(*node))
+    })
+}
 
-    /// Calls `visit` on a blocking thread for each batch that overlaps `range`, except for transaction markers. Also returns
-    /// the status that gaps in the range give to older keys.
-    async fn fold<S: Send + 'static>(
-        &self,
-        lane: Lane,
-        range: Range<Offset>,
-        mut state: S,
-        visit: fn(&mut S, LaneBatch) -> Result<(), BatchError>,
-    ) -> Result<(S, KeyStatus), PeerError> {
-        // A scan has its own budget, because the readers that wait for it may hold all of the delivery budget.
-        let (budget, remote_ranges) = (ByteBudget::new(BYTES_PER_READ as u64), RemoteRangesCache::default());
-        let (mut next, mut gap_status, mut known_gap) = (range.start, KeyStatus::Current, None);
-        while next < range.end {
-            let from = next;
-            let reader = LaneReader {
-                read_router: &self.reads,
-                lane,
-                start_offset: from,
-                max_bytes: BYTES_PER_READ,
-                read_mode: ReadMode::Committed,
-                source: ReadSource::Unavailable,
-                remote_ranges_cache: Some(&remote_ranges),
-                memory_budget: &budget,
-                holds_memory_permit: false,
-            };
-            let read = Box::pin(reader.read(&mut known_gap)).await?;
-            let mut batches = read.map_or_else(Vec::new, |(batches, ..)| batches);
-            next = batches.last().map_or(from, LaneBatch::next_offset);
-            if next <= from {
-                return Err(PeerError::Unreachable(format!(
-                    "offset {from} of lane {lane} is not mirrored yet"
-                )));
-            }
-            let skipped = from..batches[0].previous_end().min(range.end);
-            if !skipped.is_empty() {
-                let is_pending = self.has_unreachable_holder(lane, skipped);
-                gap_status = gap_status.max(if is_pending { KeyStatus::Pending } else { KeyStatus::Unknown });
-            }
-            batches.retain(|batch| {
-                batch.base_offset < range.end
-                    && BatchView::new(&batch.batch).is_ok_and(|view| !view.is_control())
-            });
-            let task = tokio::task::spawn_blocking(move || {
-                let result = batches.into_iter().try_for_each(|batch| visit(&mut state, batch));
-                result.map(|()| state)
-            });
-            let result = task.await.map_err(|_| PeerError::Rejected(self.reads.not_ready_error()))?;
-            state = result.map_err(|error| PeerError::Rejected(damaged_batch_error(lane, from, &error)))?;
+/// Calls `visit` on a blocking thread for each batch that overlaps `range`, except for transaction markers. Also returns
+/// the status that gaps in the range give to older keys.
+pub(crate) async fn fold_lane<S: Send + 'static>(
+    reads: &ReadRouter,
+    lane: Lane,
+    range: Range<Offset>,
+    mut state: S,
+    visit: fn(&mut S, LaneBatch) -> Result<(), BatchError>,
+) -> Result<(S, KeyStatus), PeerError> {
+    // A scan has its own budget, because the readers that wait for it may hold all of the delivery budget.
+    let (budget, remote_ranges) = (ByteBudget::new(BYTES_PER_READ as u64), RemoteRangesCache::default());
+    let (mut next, mut gap_status, mut known_gap) = (range.start, KeyStatus::Current, None);
+    while next < range.end {
+        let from = next;
+        let reader = LaneReader {
+            read_router: reads,
+            lane,
+            start_offset: from,
+            max_bytes: BYTES_PER_READ,
+            read_mode: ReadMode::Committed,
+            source: ReadSource::Unavailable,
+            remote_ranges_cache: Some(&remote_ranges),
+            memory_budget: &budget,
+            holds_memory_permit: false,
+        };
+        let read = Box::pin(reader.read(&mut known_gap)).await?;
+        let mut batches = read.map_or_else(Vec::new, |(batches, ..)| batches);
+        next = batches.last().map_or(from, LaneBatch::next_offset);
+        if next <= from {
+            return Err(PeerError::Unreachable(format!("offset {from} of lane {lane} is not mirrored yet")));
         }
-        Ok((state, gap_status))
+        let skipped = from..batches[0].previous_end().min(range.end);
+        if !skipped.is_empty() {
+            let is_pending = has_unreachable_holder(reads, lane, skipped);
+            gap_status = gap_status.max(if is_pending { KeyStatus::Pending } else { KeyStatus::Unknown });
+        }
+        batches.retain(|batch| {
+            batch.base_offset < range.end && BatchView::new(&batch.batch).is_ok_and(|view| !view.is_control())
+        });
+        let task = tokio::task::spawn_blocking(move || {
+            let result = batches.into_iter().try_for_each(|batch| visit(&mut state, batch));
+            result.map(|()| state)
+        });
+        let result = task.await.map_err(|_| PeerError::Rejected(reads.not_ready_error()))?;
+        state = result.map_err(|error| PeerError::Rejected(damaged_batch_error(lane, from, &error)))?;
     }
+    Ok((state, gap_status))
 }
 
 #[cfg(test)]

@@ -53,6 +53,7 @@ use self::stream_counts::StreamCounterTable;
 use self::subscriber_slots::SubscriberSlots;
 use self::usage_counters::UsageCounters;
 use self::used_keys::UsedApiKeys;
+use crate::regional_history::RegionalHistoryCache;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::metering::RequestLimitLayer;
 
@@ -110,6 +111,7 @@ struct Inner {
     partition_increases: PartitionIncreaseTracker,
     home_forwarder: HomeForwarder,
     late_filters: LateFilterCache,
+    regional_history: RegionalHistoryCache,
     stream_counter_table: StreamCounterTable,
     observed_clients: ObservedClients,
     schema_cache: SchemaCache,
@@ -162,6 +164,7 @@ impl Gateway {
             config,
             partition_increases: PartitionIncreaseTracker::default(),
             late_filters: LateFilterCache::default(),
+            regional_history: RegionalHistoryCache::default(),
             stream_counter_table: StreamCounterTable::default(),
             observed_clients: ObservedClients::default(),
             schema_cache: SchemaCache::default(),
@@ -224,6 +227,10 @@ impl Gateway {
 
     pub(crate) fn late_filters(&self) -> &LateFilterCache {
         &self.shared.late_filters
+    }
+
+    pub(crate) fn regional_history(&self) -> &RegionalHistoryCache {
+        &self.shared.regional_history
     }
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.

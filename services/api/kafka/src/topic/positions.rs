@@ -2,6 +2,7 @@
 //! home stream or an ordered stream, whose topic combines the lanes of several regions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use meridian_types::home::StreamHome;
 use meridian_types::{Cursor, Lane, Offset};
@@ -119,9 +120,37 @@ impl StreamView {
             .map_or(offset, |end| offset.min(end))
     }
 
+    /// A conversion can put lanes that a group has never read before its own. It starts at their first retained events,
+    /// because an earlier offset would trigger the client's `auto.offset.reset`.
+    async fn start_new_lanes_at_retained_events(
+        self: &Arc<Self>,
+        caller: &impl Caller,
+        cursor: &mut Cursor,
+    ) -> Result<(), ApiError> {
+        let Some(history) = &self.regional_history else { return Ok(()) };
+        let mut regional_ends = BTreeMap::new();
+        for (lane, _) in cursor.lanes() {
+            let spans = history.spans(lane.partition).filter(|span| span.lane_start < span.lane_end);
+            for span in spans.take_while(|span| !cursor.has(span.origin, lane.partition)) {
+                regional_ends.insert(
+                    Lane { origin: span.origin, ..lane },
+                    history.regional_end(lane.partition, span.origin),
+                );
+            }
+        }
+        if !regional_ends.is_empty() {
+            for extent in caller.lane_offsets(self, None).await? {
+                if let Some(end) = regional_ends.get(&extent.lane) {
+                    cursor.set(extent.lane.origin, extent.lane.partition, extent.start_offset.min(*end));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Converts a group's positions in the stored lanes to its offsets in the topics' lanes.
     pub(crate) async fn topic_positions(
-        &self,
+        self: &Arc<Self>,
         caller: &impl Caller,
         stored: BTreeMap<Lane, v1::CommittedLane>,
     ) -> Result<BTreeMap<Lane, v1::CommittedLane>, ApiError> {
@@ -141,6 +170,7 @@ impl StreamView {
                 }
             }
         }
+        self.start_new_lanes_at_retained_events(caller, &mut cursor).await?;
         for (lane, position) in &mut positions {
             position.next = self.topic_offset(caller, *lane, &cursor).await?.0;
         }
@@ -150,8 +180,6 @@ impl StreamView {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use meridian_types::home::Move;
     use meridian_types::{Partition, Timestamp};
 

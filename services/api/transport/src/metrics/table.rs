@@ -136,6 +136,8 @@ metrics! {
          stored in another region. Absent if unknown. Each node reports up to 100 of the groups that it \
          coordinates, oldest lag first";
         group_lag_seconds: GaugeSet<StreamGroupLabel, f64>, "Age in seconds of the oldest event counted in group_lag_events; 0 if there is no lag";
+        expired_history_skips: Counter, "Kafka fetches that continued past deleted events from before a stream's conversion. The node logs \
+         the stream and the offsets";
         queue_leased_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are leased to workers";
         queue_delayed_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are waiting for their scheduled time or for a retry";
         queue_dead_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are in the dead-letter queue and have not been redriven";

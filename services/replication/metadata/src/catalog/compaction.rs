@@ -9,7 +9,7 @@ use super::fields::parse_cursor;
 /// How far a stream is compacted in every region. Both cursors only advance.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompactionHorizon {
-    /// Increases whenever either cursor advances.
+    /// Increases whenever either cursor advances, and when an ordinary stream is converted.
     pub generation: u64,
     /// Superseded events before this cursor are removed.
     pub compact_before: Cursor,
@@ -17,6 +17,8 @@ pub struct CompactionHorizon {
     pub purge_before: Cursor,
     /// The generation whose `compact_before` became `purge_before`, or 0.
     pub purge_generation: u64,
+    /// No further tombstone is removed until `purge_generation` has reached this generation.
+    pub min_purge_generation: u64,
     /// When the newest event before `purge_before` was received. The purge does not cover newer events, which a
     /// rolled-back origin can write at the same offsets.
     pub newest_purged_time: Timestamp,
@@ -46,6 +48,7 @@ impl CompactionHorizon {
             compact_before: Cursor::start(stream),
             purge_before: Cursor::start(stream),
             purge_generation: 0,
+            min_purge_generation: 0,
             newest_purged_time: Timestamp(0),
             time: Timestamp(0),
             newest_event_time: Timestamp(0),
@@ -85,11 +88,20 @@ impl CompactionHorizon {
         true
     }
 
+    /// Starts a generation in which a tombstone also removes the values of other lanes. Even an expired tombstone must
+    /// stay until every node has done that.
+    pub(super) fn merge_scopes(&mut self) {
+        self.generation += 1;
+        self.min_purge_generation = self.generation;
+        self.pending_purge = Some(self.position());
+    }
+
     pub(super) fn to_wire(&self) -> v1::CatalogCompactionHorizon {
         v1::CatalogCompactionHorizon {
             compact_before: Some(self.position().to_wire()),
             purge_before: self.purge_before.to_bytes().into(),
             purge_generation: self.purge_generation,
+            min_purge_generation: self.min_purge_generation,
             newest_purged_ms: self.newest_purged_time.0,
             pending_purge: self.pending_purge.as_ref().map(HorizonPosition::to_wire),
         }
@@ -102,6 +114,7 @@ impl CompactionHorizon {
             compact_before: position.cursor,
             purge_before: parse_cursor(&wire.purge_before)?,
             purge_generation: wire.purge_generation,
+            min_purge_generation: wire.min_purge_generation,
             newest_purged_time: Timestamp(wire.newest_purged_ms),
             time: position.reached_at,
             newest_event_time: position.newest_event_time,

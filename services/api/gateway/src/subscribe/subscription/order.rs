@@ -23,6 +23,7 @@ use meridian_wire::{ApiError, Reason};
 use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
 use crate::late_events::resolve_late_batches;
+use crate::regional_history::hide_superseded_history;
 
 /// How long a subscription waits for its node to apply a conversion, before the reader must try another node.
 const CONVERSION_LAG_TIMEOUT: Duration = Duration::from_secs(2);
@@ -458,6 +459,9 @@ impl Subscription {
             let Some(resolved) = resolved else { return Ok(None) };
             *batches = resolved;
         }
+        let visible = hide_superseded_history(&self.gateway, lane, from, std::mem::take(batches)).await?;
+        let Some(visible) = visible else { return Ok(None) };
+        *batches = visible;
         Ok(Some(end))
     }
 

@@ -47,6 +47,9 @@ pub(crate) enum ShardRequest {
     Elected(ShardElectionResult),
     CatalogSynced(LeaderEpoch),
     RemovedFromReplicaSet(LeaderEpoch),
+    /// See [`crate::ShardHost::delete_former_replica`].
+    BeginLogDeletion(LeaderEpoch, Seq, oneshot::Sender<bool>),
+    EndLogDeletion,
     PeerMessage(NodeId, ReplicaMessage),
     PeerConnected(NodeId),
     GetSeqFlushedBy(NodeId, oneshot::Sender<Option<Seq>>),

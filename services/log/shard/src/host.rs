@@ -108,7 +108,7 @@ pub(crate) struct SharedShardResources {
     placement: Arc<dyn ShardPlacementView>,
     peers: Arc<dyn PeerTransport>,
     partition_count_lookup: PartitionCountLookup,
-    on_fatal: Arc<dyn Fn(String) + Send + Sync>,
+    pub on_fatal: Arc<dyn Fn(String) + Send + Sync>,
     step_tracer: OptionalBatchStageTracer,
     reader: LogReader,
     tail_cache: Arc<TailCache>,

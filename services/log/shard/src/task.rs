@@ -127,6 +127,8 @@ struct ShardTaskState {
     is_feeding_followers: bool,
     /// Frames that wait for an earlier checkpoint to be installed.
     checkpoint_queue: CheckpointQueue,
+    /// Whether the log is being deleted, so that a new frame would be lost.
+    is_deleting_log: bool,
 }
 
 impl ShardTask {
@@ -164,6 +166,7 @@ impl ShardTask {
             is_progress_notification_pending: false,
             is_feeding_followers: false,
             checkpoint_queue: CheckpointQueue::default(),
+            is_deleting_log: false,
         };
         // Before the shard becomes visible, reapply the frames that were applied before the restart. The reported
         // progress must include those frames, because it decides which frames survive if the other replicas are lost.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_batch::{BatchView, is_forwarded_batch};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Hlc, Lane, NodeId, Offset, TenantId};
+use meridian_types::{Hlc, Lane, NodeId, Offset, Seq, TenantId};
 
 use super::ShardTaskState;
 use crate::checkpoint_queue::FrameSource;
@@ -20,7 +20,7 @@ use crate::producers::ProducerKey;
 use crate::retry_rows::is_probe_outdated;
 use crate::{
     AppendContext, PublishRejection, ReplicaInput, ReplicaMessage, ShardKind, ShardPublishRequest,
-    StoreStateRowsRequest,
+    ShardTotals, StoreStateRowsRequest,
 };
 
 /// Delay before a follower's log-matching probe is handled again, if the leader could not read the frame to compare.
@@ -29,6 +29,28 @@ const LOG_MATCH_PROBE_RETRY_DELAY: Duration = Duration::from_secs(1);
 impl ShardTaskState {
     pub(super) fn on_request(&mut self, request: ShardRequest) {
         match request {
+            ShardRequest::Fence(..)
+            | ShardRequest::Elected(_)
+            | ShardRequest::PeerMessage(..)
+            | ShardRequest::AppendMirrored(..)
+            | ShardRequest::Refill(..)
+            | ShardRequest::BeginLogDeletion(..)
+                if self.is_deleting_log => {}
+            ShardRequest::BeginLogDeletion(epoch, end_seq, reply) => {
+                self.is_deleting_log =
+                    self.unsubmitted_entries.is_empty() && self.task.replica.clear_former_log(epoch, end_seq);
+                if self.is_deleting_log {
+                    self.checkpoint_queue.clear();
+                    self.task.tail.clear_applied_frames();
+                    (self.task.totals, self.applied_hlc) = (ShardTotals::default(), Hlc::ZERO);
+                    (self.submitted_applied_seq, self.applied_seq_write_deadline) = (Seq::ZERO, None);
+                }
+                reply.send(self.is_deleting_log).ok();
+            }
+            // The sync reports of the old log have all arrived by now.
+            ShardRequest::EndLogDeletion => {
+                (self.is_deleting_log, self.synced_applied_seq) = (false, Seq::ZERO)
+            }
             ShardRequest::Publish(publish, reply) => self.on_publish(publish, reply, None),
             ShardRequest::ProducerLookedUp(key, context, states) => {
                 // The result is out of date once a batch has been appended.

@@ -49,11 +49,13 @@ impl ProducerState {
         StateRow { key: producer_key(target, id).into(), value: self.encode().into() }
     }
 
-    fn merge(mut self, other: Self) -> Self {
-        if self.epoch != other.epoch {
-            return if self.epoch > other.epoch { self } else { other };
+    fn merge(mut self, copied: Self) -> Self {
+        if self.epoch != copied.epoch {
+            return if self.epoch > copied.epoch { self } else { copied };
         }
-        self.batches.extend(other.batches);
+        // A compacted batch comes from a bucket as several frames, each with only some of its sequences.
+        self.batches.retain(|own| copied.batches.iter().all(|batch| batch.hlc != own.hlc));
+        self.batches.extend(copied.batches);
         self.batches.sort_by_key(|batch| batch.base_offset);
         self.batches.dedup_by_key(|batch| batch.base_offset);
         self.batches.drain(..self.batches.len().saturating_sub(MAX_RECENT_BATCHES));

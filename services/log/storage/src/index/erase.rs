@@ -1,6 +1,7 @@
 //! Removes a whole shard from the index.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use meridian_types::{Lane, Offset, ShardId, Timestamp};
 
@@ -73,12 +74,19 @@ impl Index {
         self.clear_compaction_progress(lane)
     }
 
-    /// Erases a shard that is not open, so that its frames can be applied again from the first one.
-    pub(crate) fn reset_shard(&self, shard: ShardId, now: Timestamp) -> Result<(), IndexError> {
+    /// Erases a shard, so that its frames can be applied again from the first one. Nothing may apply or compact its frames
+    /// during the call.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read or written.
+    pub fn reset_shard(&self, shard: ShardId, now: Timestamp) -> Result<(), IndexError> {
         let mut lanes = self.all_lanes()?;
         lanes.retain(|(_, state)| state.shard == shard);
-        self.last_durable_frames.lock().remove(&shard);
-        self.erase_shard(shard, &lanes, now)
+        self.erase_shard(shard, &lanes, now)?;
+        let mut durable_frames = self.last_durable_frames.lock();
+        self.shard_reset_count.fetch_add(1, Ordering::SeqCst);
+        durable_frames.remove(&shard);
+        Ok(())
     }
 
     /// Rewrites the index files that hold a shard's deleted state rows, so that the rows leave the disk. State rows are

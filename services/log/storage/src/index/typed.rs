@@ -50,6 +50,8 @@ pub struct Index {
     pub(super) dead_bytes: Mutex<DeadBytesByFile>,
     /// Each shard's last applied frame as of the last index flush. A crash never rolls the index back further.
     pub(super) last_durable_frames: Mutex<BTreeMap<ShardId, LastAppliedFrame>>,
+    /// Lets a flush detect that a shard's applied position has gone back meanwhile.
+    pub(super) shard_reset_count: AtomicU32,
     /// The stored format number, and a lock held while upgrading it.
     format_version_and_upgrade_lock: (AtomicU32, Mutex<()>),
     lane_changes: LaneChanges,
@@ -144,6 +146,7 @@ impl Index {
             row_cache_stripes,
             dead_bytes,
             last_durable_frames,
+            shard_reset_count: AtomicU32::new(0),
             format_version_and_upgrade_lock,
             lane_changes,
             barrier_counts: BarrierCounts::default(),
@@ -507,11 +510,16 @@ impl Index {
 
     /// Makes all applied rows durable atomically, and blocks until done.
     pub fn flush(&self) -> Result<(), IndexError> {
+        let reset_count = self.shard_reset_count.load(Ordering::SeqCst);
         // Read the applied positions before flushing, because frames that are applied during the flush may not become
         // durable.
         let applied_marks = self.last_applied_frames()?;
         self.kv.flush()?;
         let mut durable_marks = self.last_durable_frames.lock();
+        if reset_count != self.shard_reset_count.load(Ordering::SeqCst) {
+            drop(durable_marks);
+            return self.flush();
+        }
         for (shard, mark) in applied_marks {
             let durable_mark = durable_marks.entry(shard).or_insert(mark);
             if durable_mark.seq < mark.seq {

@@ -627,7 +627,8 @@ impl<'a> VolumeRecovery<'a> {
                 let last_kept_seq = self.rewinds.last_kept_seq(header.shard_id(), file_number);
                 let is_void = last_kept_seq.is_some_and(|kept| header.last_seq() > kept);
                 match pending_moved_frame.take() {
-                    _ if is_void => {}
+                    // Compaction needs the log's end to drop the frame.
+                    _ if is_void => self.replay.start_empty_log(header.shard_id()),
                     None => {
                         self.current_file_has_new_frames = true;
                         self.replay.add_frame(header, location, is_intact, &read_frame_header);

@@ -167,6 +167,12 @@ impl PendingReplayPoints {
         pending_points.push_back(replay_point);
     }
 
+    pub(super) fn record_erased_shard(&self, shard: ShardId) {
+        for point in self.0.lock().iter_mut() {
+            point.last_frame_by_shard.insert(shard, LAST_FRAME_PLACEHOLDER);
+        }
+    }
+
     /// Returns the number of unsaved replay points. A point is added whenever the volume starts a new file.
     pub fn pending_count(&self) -> usize {
         self.0.lock().len()

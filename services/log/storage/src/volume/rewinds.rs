@@ -2,6 +2,7 @@
 //!
 //! A rewind hides a shard's later frames in all earlier volume files from every recovery. It takes three steps, each of
 //! which is repeated after a crash: [`request_rewinds`], [`prepare_rewinds`] at the next start, and opening the volume.
+//! A running node can rewind a log to its start, which deletes a former replica.
 //!
 //! The file has two equal halves of whole blocks. A half is big-endian: crc32c of the rest u32 ‖ count u32 ‖ count ×
 //! (origin u32 ‖ shard number u16 ‖ last kept seq u64 ‖ first new file u64) ‖ zeros.
@@ -14,6 +15,7 @@ use meridian_types::checksum::crc32c;
 use meridian_types::{Origin, Seq, ShardId, ShardNo, Timestamp};
 
 use super::error::VolumeError;
+use super::{ShardLogEnd, Volume};
 use crate::aligned::BLOCK_BYTES;
 use crate::disk::Disk;
 use crate::index::{Index, IndexError, MetadataRowKind};
@@ -44,6 +46,7 @@ pub fn request_rewinds(disk: &dyn Disk, last_kept_seqs: &BTreeMap<ShardId, Seq>)
     for (&shard, &last_kept_seq) in last_kept_seqs {
         rewinds.0.push(Rewind { shard, last_kept_seq, first_new_file: PENDING });
     }
+    rewinds.0.dedup();
     rewinds.store(disk)
 }
 
@@ -74,6 +77,29 @@ pub fn prepare_rewinds(disk: &dyn Disk, index: &Index, now: Timestamp) -> Result
         index.reset_shard(shard, now).map_err(index_error)?;
     }
     index.flush().map_err(index_error)
+}
+
+impl Volume {
+    /// Makes all of a shard's frames void, including any that are written before [`Self::finish_log_deletion`].
+    pub(crate) fn begin_log_deletion(&mut self, shard: ShardId) -> io::Result<()> {
+        let request = || request_rewinds(&*self.disk, &BTreeMap::from([(shard, Seq::ZERO)]));
+        request()
+            .or_else(|_| self.file_pool.space_reserve().with_reserve_if_full(request))
+            .map_err(io::Error::other)?;
+        self.log_ends.insert(shard, ShardLogEnd { seq: Seq::ZERO, location: None });
+        Ok(())
+    }
+
+    /// Starts a file in which the shard's frames count again. The flushed index must have no rows of the shard.
+    pub(crate) fn finish_log_deletion(&mut self, shard: ShardId) -> io::Result<()> {
+        let (mut rewinds, first_new_file) =
+            (Rewinds::read(&*self.disk).map_err(io::Error::other)?, self.next_file_number);
+        self.seal_current_file().map_err(io::Error::other)?;
+        self.replay_points.record_erased_shard(shard);
+        rewinds.0.retain(|rewind| rewind.shard != shard);
+        rewinds.0.push(Rewind { shard, last_kept_seq: Seq::ZERO, first_new_file });
+        rewinds.store(&*self.disk).map_err(io::Error::other)
+    }
 }
 
 impl Rewinds {

@@ -357,6 +357,25 @@ impl WriterHandle {
         let _ = self.shared.run_between_rounds(Volume::seal_current_file);
     }
 
+    /// Hides a shard's frames from every recovery, and lets compaction drop them once the index has forgotten the shard.
+    /// After a crash, the next start completes the deletion.
+    ///
+    /// # Errors
+    /// The writer has stopped, or the disk is full or has failed. The call may have had its effect, and must be repeated.
+    pub fn begin_log_deletion(&self, shard: ShardId) -> io::Result<()> {
+        let result = self.shared.run_between_rounds(|volume| volume.begin_log_deletion(shard));
+        result.ok_or_else(|| io::Error::other("the volume writer has stopped"))?
+    }
+
+    /// Lets a deleted log start again. The flushed index must have no rows of the shard, and none of its entries may be queued.
+    ///
+    /// # Errors
+    /// As for [`Self::begin_log_deletion`].
+    pub fn finish_log_deletion(&self, shard: ShardId) -> io::Result<()> {
+        let result = self.shared.run_between_rounds(|volume| volume.finish_log_deletion(shard));
+        result.ok_or_else(|| io::Error::other("the volume writer has stopped"))?
+    }
+
     /// Like [`WriterHandle::release_files`], for files that cannot be scanned. Returns whether they were released.
     pub fn release_damaged_files(&self, group: &FileGroup, applied: &[(ShardId, Seq)]) -> bool {
         let result = self.shared.run_between_rounds(|volume| volume.release_damaged_files(group, applied));

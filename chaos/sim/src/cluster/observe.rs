@@ -232,7 +232,7 @@ pub(super) fn on_publish_rejected(
     rejection: PublishRejection,
 ) {
     cluster.coverage.record_hit(match &rejection {
-        PublishRejection::NotLeader => "reject: NotLeader",
+        PublishRejection::NotLeader | PublishRejection::Switching => "reject: NotLeader",
         PublishRejection::ProducerFenced { .. } => "reject: ProducerFenced",
         PublishRejection::ProducerExpired => "reject: ProducerExpired",
         PublishRejection::OutOfSequence { .. } => "reject: OutOfSequence",

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use meridian_coordination::content_key::ContentKey;
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_reads::residency::stores_tenant;
+use meridian_reads::residency::{stores_stream, stores_tenant};
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
-use meridian_types::{ShardId, ShardNo, StreamId};
+use meridian_types::{RegionId, ShardId, ShardNo, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep};
 
@@ -31,8 +31,18 @@ const REWRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns the stream of a cleanup that needs a rewrite now.
 fn restricted_stream<'a>(catalog: &'a Catalog, cleanup: &v1::CatalogMoveCleanup) -> Option<&'a StreamRow> {
     let row: &StreamRow = catalog.stream(StreamId(cleanup.stream_id))?;
-    let is_purging = cleanup.kept_generations.is_empty() && !cleanup.excluded_regions.is_empty();
+    let is_purging = cleanup.kept_generations.is_empty() && cleanup.needs_purge;
     (is_purging && encrypts_content(catalog, row)).then_some(row)
+}
+
+/// Whether a region stores the stream, or did before the move. No other has written its state, so none is waited for.
+fn is_involved(
+    catalog: &Catalog,
+    cleanup: &v1::CatalogMoveCleanup,
+    row: &StreamRow,
+    region: RegionId,
+) -> bool {
+    cleanup.excluded_regions.contains(&u32::from(region.0)) || stores_stream(catalog, region, row)
 }
 
 fn due_cleanups(catalog: &Catalog) -> Vec<v1::CatalogMoveCleanup> {
@@ -58,7 +68,7 @@ fn required_markers(
         .collect();
     for cleanup in cleanups {
         let Some(row) = restricted_stream(catalog, cleanup) else { continue };
-        for region in &regions {
+        for region in regions.iter().filter(|region| is_involved(catalog, cleanup, row, region.id)) {
             let key_shards =
                 cleanup.sets.iter().map(|set| ShardId { origin: region.origin(), no: ShardNo(*set as u16) });
             for shard in catalog.group_state_shards(region.id, row.tenant).into_iter().chain(key_shards) {
@@ -116,12 +126,15 @@ async fn encrypt_led_shards(manager: &GroupManager) -> Result<(), ApiError> {
     if markers.is_empty() || catalog.active_tenant_move().is_some() {
         return Ok(());
     }
-    for stream in streams {
-        let has_key = keys.lock().contains_key(&stream);
-        let Some(row) = catalog.stream(stream) else { continue };
-        if !has_key && stores_tenant(&catalog, origin.region, row.tenant) {
+    for cleanup in &cleanups {
+        let Some(row) = restricted_stream(&catalog, cleanup) else { continue };
+        let has_key = keys.lock().contains_key(&row.id);
+        if !has_key
+            && is_involved(&catalog, cleanup, row, origin.region)
+            && stores_tenant(&catalog, origin.region, row.tenant)
+        {
             let key = rewrite_key(manager, &catalog, row).await?;
-            keys.lock().insert(stream, key);
+            keys.lock().insert(row.id, key);
         }
     }
     for (shard, revision) in markers {

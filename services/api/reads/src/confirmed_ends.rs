@@ -41,7 +41,9 @@ impl ReadRouter {
         mut pending_shards: BTreeSet<ShardId>,
     ) -> Result<Vec<StoredLaneExtent>, ApiError> {
         let deadline = Instant::now() + SHARD_QUERY_TIMEOUT;
-        let (generation, mut extents) = (ReadGeneration::in_region(self, stream)?, Vec::new());
+        let generation =
+            ReadGeneration::in_region(self, stream, &Vec::from_iter(pending_shards.iter().copied()))?;
+        let mut extents = Vec::new();
         loop {
             generation.check(self)?;
             let mut shards_by_leader: BTreeMap<Option<NodeId>, Vec<ShardId>> = BTreeMap::new();
@@ -76,7 +78,7 @@ impl ReadRouter {
                 extents.extend(leadership_confirmed);
                 pending_shards.retain(|shard| !shards.contains(shard) || unconfirmed.contains(shard));
             }
-            let Some(shard) = pending_shards.first() else { return Ok(extents) };
+            let Some(shard) = pending_shards.first() else { return generation.check(self).map(|()| extents) };
             if Instant::now() >= deadline {
                 let message = format!(
                     "shard {} has no leader confirmed by a majority of its replicas; try again",

@@ -1,15 +1,17 @@
 //! Looks up the extents of a stream's lanes: the offset ranges that the region stores, on any of its nodes.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use meridian_metadata::catalog::StreamRow;
 use meridian_types::{Lane, Offset, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::bucket::errors::is_tier_error;
 use crate::gather::{SHARD_QUERY_TIMEOUT, ShardQueryResponses, parse_unserved_shards};
-use crate::generations::ReadGeneration;
+use crate::generations::{MoveRetry, ReadGeneration, moved_row};
 use crate::lane_read::is_complete;
 use crate::open_transactions::awaits_domain;
 use crate::peers::PeerError;
@@ -185,7 +187,41 @@ impl ReadRouter {
         time: Option<Timestamp>,
         timeout: Duration,
     ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
-        let shards = Vec::from_iter(shards);
+        let (requested, row) = (Vec::from_iter(shards), self.catalog().state().stream(stream).cloned());
+        ReadGeneration::in_region(self, stream, &requested)?;
+        let (mut moved, mut retry) = (None::<Arc<StreamRow>>, MoveRetry::default());
+        let mut gathered = loop {
+            let shards = match &moved {
+                Some(moved) => Vec::from_iter(self.shards_of_stream(moved)),
+                None => requested.clone(),
+            };
+            match Box::pin(self.gather_extents_of_generation(stream, shards, time, timeout)).await {
+                Ok(gathered) => break gathered,
+                Err(error) => retry.wait(error).await?,
+            }
+            moved = row.as_deref().and_then(|row| moved_row(self, row));
+        };
+        if let Some(row) = moved.and(row) {
+            // Return the lanes that the requested shards had before the move.
+            let catalog = self.catalog().state();
+            for extents in &mut gathered.responses {
+                extents.retain(|StoredLaneExtent { lane, .. }| {
+                    catalog
+                        .shard_of_row(&row, lane.origin, lane.partition)
+                        .is_none_or(|shard| requested.contains(&shard))
+                });
+            }
+        }
+        Ok(gathered)
+    }
+
+    async fn gather_extents_of_generation(
+        &self,
+        stream: StreamId,
+        shards: Vec<ShardId>,
+        time: Option<Timestamp>,
+        timeout: Duration,
+    ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
         let gathered = self.gather_extents_in_region(stream, shards.clone(), time, timeout).await;
         let Some(time) = time.filter(|_| gathered.as_ref().is_err_and(is_tier_error)) else {
             return gathered;
@@ -205,9 +241,10 @@ impl ReadRouter {
         time: Option<Timestamp>,
         timeout: Duration,
     ) -> Result<ShardQueryResponses<Vec<StoredLaneExtent>>, ApiError> {
-        let generation = ReadGeneration::in_region(self, stream)?;
+        let generation = ReadGeneration::in_region(self, stream, &shards)?;
         let query_local = |shards| self.local_lane_extents(stream, shards, time);
         let query_remote = |node, shards: Vec<ShardId>| async move {
+            generation.check(self).map_err(PeerError::Rejected)?;
             let response = self.peers().lane_extents(node, stream, &shards, time.map(|time| time.0)).await?;
             Ok((
                 extents_from_wire(&response).map_err(PeerError::Rejected)?,

@@ -9,6 +9,7 @@ use meridian_types::{Lane, NodeId, Partition, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
+use crate::generations::is_moved_error;
 use crate::peers::PeerError;
 use crate::read_source::{ReadSource, choose_read_source};
 use crate::reads::ReadRouter;
@@ -80,23 +81,15 @@ impl ReadRouter {
         loop {
             let mut shards_by_source: BTreeMap<ReadSource, Vec<ShardId>> = BTreeMap::new();
             for &shard in &unreachable_shards {
-                let source = choose_read_source(
-                    ReadSource::Unavailable,
-                    &self.region().readable_replicas(shard),
-                    excluded_nodes.entry(shard).or_default(),
-                );
+                let (mut replicas, excluded) =
+                    (self.region().readable_replicas(shard), excluded_nodes.entry(shard).or_default());
+                replicas.is_locally_readable &= !excluded.contains(&self.local_node().node);
+                let source = choose_read_source(ReadSource::Unavailable, &replicas, excluded);
                 shards_by_source.entry(source).or_default().push(shard);
             }
-            let local_shards = shards_by_source.remove(&ReadSource::Local);
-            unreachable_shards.retain(|shard| {
-                !local_shards.as_ref().is_some_and(|local_shards| local_shards.contains(shard))
-            });
-            let local_shards = async {
-                if let Some(local_shards) = local_shards {
-                    local(local_shards).await.map(Some)
-                } else {
-                    Ok(None)
-                }
+            let local_shards = shards_by_source.remove(&ReadSource::Local).unwrap_or_default();
+            let local_query = async {
+                if local_shards.is_empty() { Ok(None) } else { local(local_shards.clone()).await.map(Some) }
             };
             let peer_shards = shards_by_source.into_iter().filter_map(|(source, shards)| match source {
                 ReadSource::Peer(node) => Some((node, shards)),
@@ -106,9 +99,22 @@ impl ReadRouter {
                 let response = remote(node, shards.clone());
                 async move { (node, response.await, shards) }
             });
-            let (local_shards, responses) = join(local_shards, join_all(responses)).await;
-            shard_responses.extend(local_shards?);
-            let has_no_candidates = responses.is_empty();
+            let (local_response, responses) = join(local_query, join_all(responses)).await;
+            let mut has_no_candidates = responses.is_empty();
+            match local_response {
+                Ok(response) => {
+                    shard_responses.extend(response);
+                    unreachable_shards.retain(|shard| !local_shards.contains(shard));
+                }
+                // This node may lack part of a moved stream's copy. A peer that has another generation refuses.
+                Err(error) if is_moved_error(&error) && self.have_live_peers(&local_shards) => {
+                    has_no_candidates = false;
+                    for shard in local_shards {
+                        excluded_nodes.entry(shard).or_default().insert(self.local_node().node);
+                    }
+                }
+                Err(error) => return Err(error),
+            }
             for (node, response, shards) in responses {
                 let unserved_by_peer = match response {
                     Ok((part, not_served)) => {
@@ -139,6 +145,10 @@ impl ReadRouter {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
+    }
+
+    fn have_live_peers(&self, shards: &[ShardId]) -> bool {
+        shards.iter().all(|shard| !self.region().readable_replicas(*shard).live_peers.is_empty())
     }
 
     /// Like [`Self::gather_from_shards`], but fails if a shard is unreachable.

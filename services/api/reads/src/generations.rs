@@ -3,18 +3,23 @@
 //! The index shows only the generation in this node's catalog, and a lane that it lacks looks like one that was never
 //! written. A read therefore checks its replica first, and afterwards that the generation has not changed.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
 use meridian_types::{Lane, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::Instant;
 
 use crate::blocking::run_blocking;
 use crate::context::NodeContext;
 use crate::reads::ReadRouter;
 
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// How long a request waits for a switch. Longer than another region takes to end an abandoned one.
+pub const SWITCH_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+const MOVED_DETAIL_KEY: &str = "moved_stream_id";
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn row_of(catalog: &Catalog, stream: StreamId) -> Option<&StreamRow> {
@@ -27,14 +32,52 @@ fn row_of(catalog: &Catalog, stream: StreamId) -> Option<&StreamRow> {
 /// The retryable error for a request that a move has overtaken.
 pub fn moved_error(stream: StreamId) -> ApiError {
     let message = format!("stream {stream} is switching to other shards; try again");
-    ApiError::new(Reason::NotLeader, message).retry_after(RETRY_DELAY)
+    ApiError::new(Reason::NotLeader, message).with(MOVED_DETAIL_KEY, stream).retry_after(RETRY_DELAY)
+}
+
+pub(crate) fn is_moved_error(error: &ApiError) -> bool {
+    error.metadata.contains_key(MOVED_DETAIL_KEY)
+}
+
+/// Repeats a request that fails with [`moved_error`], for a limited time.
+#[derive(Default)]
+pub struct MoveRetry {
+    deadline: Option<Instant>,
+}
+
+impl MoveRetry {
+    /// Waits for the next attempt, or returns `error` if there is none.
+    pub async fn wait(&mut self, error: ApiError) -> Result<(), ApiError> {
+        let now = Instant::now();
+        if !is_moved_error(&error) || now >= *self.deadline.get_or_insert(now + SWITCH_WAIT_TIMEOUT) {
+            return Err(error);
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+        Ok(())
+    }
+}
+
+/// Whether the stream has a switch ahead, or one that some node may not know of.
+pub fn is_moving(catalog: &Catalog, stream: StreamId) -> bool {
+    let moves = catalog.moves();
+    moves.is_copying(stream)
+        || moves.cleanup(stream).is_some_and(|cleanup| !cleanup.kept_generations.is_empty())
+}
+
+/// Returns the stream's current row, if the stream has moved since `row`.
+pub fn moved_row(node: &NodeContext, row: &StreamRow) -> Option<Arc<StreamRow>> {
+    node.catalog().state().stream(row.id).filter(|current| current.generation() > row.generation()).cloned()
+}
+
+fn is_placed_in(catalog: &Catalog, row: &StreamRow, shard: ShardId) -> bool {
+    catalog.shard_range(shard.origin, row.shard_set_shards).is_some_and(|range| range.contains(shard.no))
 }
 
 /// Whether this node's replica of `shard` has the whole history that a move copied into it.
 pub fn has_whole_copy(node: &NodeContext, stream: StreamId, shard: ShardId) -> bool {
     let catalog = node.catalog().state();
     let Some(row) = row_of(&catalog, stream).filter(|row| row.generation() > 0) else { return true };
-    catalog.shard_range(shard.origin, row.shard_set_shards).is_some_and(|range| range.contains(shard.no))
+    is_placed_in(&catalog, row, shard)
         && node.region().serves_reads(shard)
         && node
             .shard_host()
@@ -80,10 +123,16 @@ impl ReadGeneration {
     /// Begins a read of this region's replicas.
     ///
     /// # Errors
-    /// PLACEMENT_REFUSED if the stream has moved out of the region, where it would look empty.
-    pub fn in_region(node: &NodeContext, stream: StreamId) -> Result<Self, ApiError> {
-        match node.catalog().state().stream(stream) {
-            Some(row) if row.generation() > 0 => node.check_stores_stream(row).map(|()| Self::of(row)),
+    /// PLACEMENT_REFUSED if the stream has moved out of the region, where it would look empty. NOT_LEADER if it has
+    /// left one of `shards`.
+    pub fn in_region(node: &NodeContext, stream: StreamId, shards: &[ShardId]) -> Result<Self, ApiError> {
+        let catalog = node.catalog().state();
+        match catalog.stream(stream) {
+            Some(row) if row.generation() > 0 => {
+                node.check_stores_stream(row)?;
+                let is_placed = shards.iter().all(|shard| is_placed_in(&catalog, row, *shard));
+                if is_placed { Ok(Self::of(row)) } else { Err(moved_error(stream)) }
+            }
             Some(row) => Ok(Self::of(row)),
             None => Ok(Self::current(node, stream)),
         }

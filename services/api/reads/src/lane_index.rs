@@ -20,6 +20,7 @@ use crate::generations::ReadGeneration;
 use crate::local_replicas::run_blocking;
 use crate::open_transactions::list_open_transactions;
 use crate::reads::ReadRouter;
+use crate::routed_read::query_lane_replica;
 use crate::tier::extents::extend_time_lookup;
 use crate::tier::read::has_bucket;
 
@@ -38,6 +39,17 @@ pub async fn query_local_lane_index(
     let generation = ReadGeneration::of_local_lane(reads, lane)?;
     let response = query_active_generation(reads, lane, request).await;
     generation.check(reads).and(response)
+}
+
+/// Like [`query_local_lane_index`], on any node of this region that serves the lane.
+pub async fn query_lane_index(
+    reads: &ReadRouter,
+    lane: Lane,
+    request: &v1::ReadLaneIndexRequest,
+) -> Result<v1::ReadLaneIndexResponse, ApiError> {
+    let query_local = || query_local_lane_index(reads, lane, request);
+    let query_remote = |node| reads.peers().query_lane_index(node, lane, request);
+    Ok(query_lane_replica(reads, lane, query_local, query_remote).await?.1)
 }
 
 async fn query_active_generation(
@@ -213,13 +225,7 @@ async fn look_up_producer(
     };
     let mut required_end = cut;
     loop {
-        let query_local = |_| query_local_lane_index(reads, lane, request);
-        let query_remote = |node, _| async move {
-            Ok((reads.peers().query_lane_index(node, lane, request).await?, BTreeSet::new()))
-        };
-        let response =
-            Box::pin(reads.gather_from_all_shards([shard], query_local, query_remote)).await?.pop();
-        let response = response.ok_or_else(|| reads.shard_unreachable_error(shard))?;
+        let response = Box::pin(query_lane_index(reads, lane, request)).await?;
         // A node of release 0.3.0 ignores `producer_id`.
         let Some(end) = response.lane_end.map(Offset) else { return Ok(unknown) };
         if end >= required_end {

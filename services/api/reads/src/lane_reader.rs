@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::bucket::errors::is_tier_error;
 use crate::gap_search::{GapFallback, GapSearch, LocalGap, ReadMode, split_at_gap};
-use crate::generations::{ReadGeneration, moved_error};
+use crate::generations::{MoveRetry, ReadGeneration, moved_error};
 use crate::lane_read::{LaneBatch, LaneRead, read_with_permit};
 use crate::peers::PeerError;
 use crate::read_source::ReadSource;
@@ -59,6 +59,7 @@ impl RemoteRangesCache {
 }
 
 /// The parameters of a read of one lane. The read fetches events that this region lacks from other regions.
+#[derive(Clone, Copy)]
 pub struct LaneReader<'a> {
     pub read_router: &'a ReadRouter,
     pub lane: Lane,
@@ -86,6 +87,18 @@ impl LaneReader<'_> {
     /// A caller that knows that `start_offset` is in a local gap can pass the gap in `known_gap`, to avoid a local
     /// read. On return, `known_gap` is set if the batches came from another region.
     pub async fn read(&self, known_gap: &mut Option<LocalGap>) -> Result<Option<LaneRead>, PeerError> {
+        let (mut reader, mut retry) = (*self, MoveRetry::default());
+        loop {
+            match reader.read_once(known_gap).await {
+                Err(PeerError::Rejected(error)) => retry.wait(error).await.map_err(PeerError::Rejected)?,
+                result => return result,
+            }
+            // The stream may have left the source.
+            reader.source = ReadSource::Unavailable;
+        }
+    }
+
+    async fn read_once(&self, known_gap: &mut Option<LocalGap>) -> Result<Option<LaneRead>, PeerError> {
         let (gap, remote_ranges) = match (known_gap.take(), self.remote_ranges_cache) {
             (Some(gap), Some(remote_ranges)) if self.start_offset < gap.end_offset => (gap, remote_ranges),
             _ => match (self.read_local().await?, self.remote_ranges_cache) {

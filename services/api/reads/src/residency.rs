@@ -3,6 +3,8 @@
 //! A request for data that this region does not store is rejected, never forwarded. The error names the regions that
 //! do store the data.
 
+use std::time::Duration;
+
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_types::{
     NodeId, RegionId, RegionName, ShardId, ShardNo, ShardRange, StreamId, TenantId, listed,
@@ -12,6 +14,8 @@ use meridian_wire::{ALLOWED_REGIONS_DETAIL_KEY, ApiError, Reason};
 use crate::context::NodeContext;
 use crate::extents::StoredLaneExtent;
 use crate::reads::ReadRouter;
+
+const JOINING_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the first shard of a stream's or tenant's range. All shards of a range are stored in the same regions.
 pub fn first_shard_in_range(shards: Option<ShardRange>) -> ShardNo {
@@ -87,7 +91,7 @@ impl NodeContext {
     /// Checks that this region stores the stream.
     ///
     /// # Errors
-    /// PLACEMENT_REFUSED, with the detail `allowed_regions`.
+    /// PLACEMENT_REFUSED, with the detail `allowed_regions`. NOT_LEADER while a move adds this region.
     pub fn check_stores_stream(&self, stream: &StreamRow) -> Result<(), ApiError> {
         if stream.shard_set_shards.is_none() {
             return Ok(());
@@ -95,6 +99,13 @@ impl NodeContext {
         let catalog = self.catalog().state();
         if stores_stream(&catalog, self.shard_host().local_origin().region, stream) {
             return Ok(());
+        }
+        if catalog.is_joining_stream(stream.id, self.shard_host().local_origin().region) {
+            let (name, region) = (&stream.name, &self.local_node().region);
+            let message = format!(
+                "stream {name} is still being copied to region {region}; try again, or use another region"
+            );
+            return Err(ApiError::new(Reason::NotLeader, message).retry_after(JOINING_RETRY_DELAY));
         }
         let subject = format!("stream {}", stream.name);
         Err(not_stored_error(&subject, &self.local_node().region, &catalog.regions_of(stream)))

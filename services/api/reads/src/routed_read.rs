@@ -2,11 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use meridian_types::{Lane, Offset};
+use meridian_types::{Lane, NodeId, Offset, ShardId};
 use meridian_wire::{ApiError, Reason};
 
+use crate::generations::{MoveRetry, ReadGeneration};
 use crate::lane_read::LaneBatch;
 use crate::log_ends::{SURVEY_TIMEOUT, log_ends_in};
+use crate::peers::PeerError;
 use crate::reads::ReadRouter;
 
 /// Returns a lane's end on the confirmed leader of its shard or mirror. No node of the region has read beyond it.
@@ -41,13 +43,42 @@ pub async fn read_lane_in_region(
     from: Offset,
     limit_bytes: usize,
 ) -> Result<(Vec<LaneBatch>, Offset), ApiError> {
-    let shard = reads.shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
-    let read_locally = |_| reads.read_local(lane, from, limit_bytes);
-    let read_remotely = |node, _| async move {
-        let remote_read = reads.peers().read_lane(node, lane, from, limit_bytes as u64).await?;
-        Ok((remote_read, BTreeSet::new()))
-    };
-    let lane_reads = reads.gather_from_all_shards([shard], read_locally, read_remotely).await?;
-    debug_assert_eq!(lane_reads.len(), 1, "exactly one replica answers for a shard");
-    lane_reads.into_iter().next().ok_or_else(|| reads.shard_unreachable_error(shard))
+    let read_locally = || reads.read_local(lane, from, limit_bytes);
+    let read_remotely = |node| reads.peers().read_lane(node, lane, from, limit_bytes as u64);
+    Ok(query_lane_replica(reads, lane, read_locally, read_remotely).await?.1)
+}
+
+/// Queries one replica of a lane, and follows the lane if its stream moves meanwhile. Also returns the replica's shard.
+///
+/// # Errors
+/// NOT_READY, SHARD_UNREACHABLE, or the query's error.
+pub async fn query_lane_replica<T, L, R>(
+    reads: &ReadRouter,
+    lane: Lane,
+    local: impl Fn() -> L,
+    remote: impl Fn(NodeId) -> R,
+) -> Result<(ShardId, T), ApiError>
+where
+    L: Future<Output = Result<T, ApiError>>,
+    R: Future<Output = Result<T, PeerError>>,
+{
+    let mut retry = MoveRetry::default();
+    loop {
+        let generation = ReadGeneration::in_region(reads, lane.stream, &[])?;
+        let shard = reads.shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
+        let query_remote = |node, _| {
+            let response = Box::pin(remote(node));
+            async move {
+                generation.check(reads).map_err(PeerError::Rejected)?;
+                Ok((response.await?, BTreeSet::new()))
+            }
+        };
+        let responses = reads.gather_from_all_shards([shard], |_| local(), query_remote).await;
+        match generation.check(reads).and(responses) {
+            Ok(mut responses) => {
+                return Ok((shard, responses.pop().ok_or_else(|| reads.shard_unreachable_error(shard))?));
+            }
+            Err(error) => retry.wait(error).await?,
+        }
+    }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_reads::lane_index::query_local_lane_index;
+use meridian_reads::lane_index::query_lane_index;
 use meridian_types::home::StreamHome;
 use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::{ApiError, v1};
@@ -80,15 +80,7 @@ impl ProtocolSession {
                 // A batch is acknowledged before it is indexed, so wait for the leader's index.
                 reads.leader_confirmed_extents(lane.stream, BTreeSet::from([shard])).await?;
             }
-            let query_local = |_| query_local_lane_index(reads, lane, request);
-            let query_remote = |node, _| async move {
-                Ok((reads.peers().query_lane_index(node, lane, request).await?, BTreeSet::new()))
-            };
-            reads
-                .gather_from_all_shards([shard], query_local, query_remote)
-                .await?
-                .pop()
-                .ok_or_else(|| reads.shard_unreachable_error(shard))
+            Box::pin(query_lane_index(reads, lane, request)).await
         };
         index_lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }

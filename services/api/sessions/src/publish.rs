@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use meridian_gateway::publish::resend::ResendableBatch;
 use meridian_metadata::catalog::StreamRow;
+use meridian_reads::generations::is_moving;
 use meridian_types::{Offset, Partition, StreamId};
 use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
@@ -93,9 +95,20 @@ impl ProtocolSession {
                 BatchSource::KafkaClient,
             )
             .await?;
-        let mut queued_batch = gateway.enqueue_batch(ValidatedBatch { started_at, ..checked_batch }).await?;
-        drop(order_guard);
-        let result = gateway.wait_for_ack(&mut queued_batch).await?;
+        let batch = ValidatedBatch { started_at, ..checked_batch };
+        // Only an idempotent producer is sure to retry, and to keep its order when it does.
+        let needs_resend =
+            batch.batch_info.producer.is_none() && is_moving(&gateway.catalog().state(), stream);
+        let (queued_batch, result) = if needs_resend {
+            let _order_guard = order_guard;
+            let queued = Box::pin(ResendableBatch::enqueue(gateway, batch)).await?;
+            Box::pin(queued.wait_for_ack(gateway)).await?
+        } else {
+            let mut queued = gateway.enqueue_batch(batch).await?;
+            drop(order_guard);
+            let result = gateway.wait_for_ack(&mut queued).await?;
+            (queued, result)
+        };
         let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack, queued_batch.shard()));
         let origin = result.as_ref().ok().map(|ack| ack.lane.origin);
         let publish_result = gateway.finish_acknowledged_publish(&queued_batch, result).await?;

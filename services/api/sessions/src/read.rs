@@ -31,7 +31,7 @@ use meridian_reads::acknowledged_ends::acknowledged_extents;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::gap_search::{LocalGap, ReadMode};
 use meridian_reads::gather::ShardQueryResponses;
-use meridian_reads::generations::ReadGeneration;
+use meridian_reads::generations::{MoveRetry, ReadGeneration, has_whole_copy};
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error, read_with_permit};
 use meridian_reads::lane_reader::LaneReader;
 use meridian_reads::lane_watch::{LaneWatch, LanesWithNewEvents};
@@ -461,9 +461,15 @@ impl ProtocolSession {
     ) -> Result<Vec<LaneExtent>, ApiError> {
         let extents_lookup = async {
             let gateway = self.0.describe_call.authenticated_gateway()?;
-            let stream_row = self.0.describe_call.authorized_stream(stream)?;
-            gateway.check_ready()?;
-            current_lane_extents(gateway, &stream_row, since).await
+            let mut retry = MoveRetry::default();
+            loop {
+                let stream_row = self.0.describe_call.authorized_stream(stream)?;
+                gateway.check_ready()?;
+                match current_lane_extents(gateway, &stream_row, since).await {
+                    Err(error) => retry.wait(error).await?,
+                    extents => return extents,
+                }
+            }
         };
         extents_lookup.await.map_err(|error| self.0.describe_call.record_rejection(error))
     }
@@ -482,7 +488,8 @@ async fn wait_for_any_lane(mut watch: LaneWatch, watched_lanes: &BTreeSet<Lane>)
 
 /// Returns whether this node's replica serves readers of a lane.
 fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
-    gateway.reads().shard_of(lane).is_some_and(|shard| gateway.region().serves_reads(shard))
+    let shard = gateway.reads().shard_of(lane).filter(|shard| gateway.region().serves_reads(*shard));
+    shard.is_some_and(|shard| has_whole_copy(gateway.reads(), lane.stream, shard))
 }
 
 /// Returns the notices about stalled or skipped transactions that a read-committed reader should receive together with
@@ -568,9 +575,6 @@ async fn local_lane_bounds(gateway: &Gateway, lanes: Vec<Lane>) -> BTreeMap<Lane
         (gateway.reads().clone(), gateway.shard_host().reader(), lanes.clone());
     let bounds_future = run_blocking(move || {
         let read_lane_bounds = |lane: Lane| {
-            if let Err(error) = ReadGeneration::of_local_lane(&reads, lane) {
-                return Ok((lane, Err(error)));
-            }
             // A lane that is not in the index has never been written to.
             let Some(state) = reader.lane_state(lane)? else { return Ok((lane, Ok(Default::default()))) };
             let (catalog, region) = (reads.catalog().state(), reads.shard_host().local_origin().region);

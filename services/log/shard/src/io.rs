@@ -279,6 +279,9 @@ pub enum PublishRejection {
         "the batch's original time is ahead of this cluster's clock; check the clocks, or try again later"
     )]
     HlcInFuture,
+    /// Unlike after `NotLeader`, even a batch without a producer can be sent again.
+    #[error("the batch was not stored: the stream is switching to other shards; try again")]
+    Switching,
 }
 
 /// The reason why a replica stopped accepting replicated frames. The offending frame was not appended.

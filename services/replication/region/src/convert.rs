@@ -440,6 +440,7 @@ pub fn forward_result_to_wire(
             lane_end: lane_end.0,
             ..Default::default()
         }),
+        Some(Err(PublishRejection::Switching)) => build_rejection(Code::Switching, 0, 0),
         None => build_rejection(Code::Stopped, 0, 0),
     };
     v1::ForwardAnswer { id, answer: Some(response) }
@@ -478,6 +479,7 @@ pub fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Pu
             Code::Closed => PublishRejection::RegionLeaving,
             Code::StreamRestoring => PublishRejection::StreamRestoring,
             Code::InvalidPosition => PublishRejection::InvalidPosition,
+            Code::Switching => PublishRejection::Switching,
             Code::HlcInFuture => PublishRejection::HlcInFuture,
             Code::LaneEndMismatch => PublishRejection::LaneEndMismatch { lane_end: Offset(reject.lane_end) },
             Code::Stopped | Code::Unspecified => return None,

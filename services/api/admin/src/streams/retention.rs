@@ -27,6 +27,7 @@ use meridian_gateway::subscribe::uneven_drops::record_newest_trimmed_hlcs;
 use meridian_reads::digests::unknown_origin_error;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::LaneBatch;
+use meridian_reads::routed_read::read_lane_in_region;
 
 const MAX_CONCURRENT_LANE_LOOKUPS: usize = 16;
 pub(crate) const MAX_LANES_PER_TRIM_COMMAND: usize = 2000;
@@ -114,13 +115,9 @@ impl Admin {
     }
 
     async fn read_batch_at(&self, lane: Lane, offset: Offset) -> Result<Option<LaneBatch>, ApiError> {
-        let shard = self.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
-        let read_local = |_| self.reads().read_local(lane, offset, 1);
-        let read_remote = |node, _| async move {
-            Ok((self.reads().peers().read_lane(node, lane, offset, 1).await?, BTreeSet::new()))
-        };
-        let lane_read = self.reads().gather_from_all_shards([shard], read_local, read_remote).await?.pop();
-        Ok(lane_read.and_then(|(batches, _)| batches.into_iter().find(|batch| batch.event_count > 0)))
+        self.reads().shard_of(lane).ok_or_else(|| unknown_origin_error(lane))?;
+        let (batches, _) = Box::pin(read_lane_in_region(self.reads(), lane, offset, 1)).await?;
+        Ok(batches.into_iter().find(|batch| batch.event_count > 0))
     }
 
     /// Returns the offset of the lane's first event that was received at or after `time`.

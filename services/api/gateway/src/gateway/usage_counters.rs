@@ -198,7 +198,9 @@ impl PendingBatchUsage {
             }
             // Keep counting the bytes as `unconfirmed_or_duplicate_bytes` if the batch was a duplicate, or if the next leader may
             // still commit the batch.
-            Ok(_) | Err(PublishRejection::NotLeader | PublishRejection::LogDamaged) => {}
+            Ok(_)
+            | Err(PublishRejection::NotLeader | PublishRejection::Switching | PublishRejection::LogDamaged) =>
+                {}
             Err(_) => self.amounts = UsageAmounts::default(),
         }
     }

@@ -10,6 +10,7 @@ use meridian_batch::{
 };
 use meridian_enforcement::BatchVerdict;
 use meridian_metadata::catalog::StreamRow;
+use meridian_reads::generations::SWITCH_WAIT_TIMEOUT;
 use meridian_region::LeaderLocation;
 use meridian_shard::{
     KeyPartitioning, PublishAck, PublishError, PublishRejection, RequestId, ShardHandle, ShardPublishRequest,
@@ -160,9 +161,15 @@ impl ValidatedBatch {
     pub(crate) fn route(&self, gateway: &Gateway) -> HomeRoute {
         if self.routes_to_current_home {
             home_route(gateway, self.publish_request.stream)
+        } else if gateway.catalog().state().moves().is_switching(self.publish_request.stream) {
+            HomeRoute::PausedForMove
         } else {
             HomeRoute::Local
         }
+    }
+
+    pub(super) fn copy_without_memory(&self) -> Self {
+        Self { publish_request: self.publish_request.clone(), memory: BatchMemoryPermits::default(), ..*self }
     }
 
     pub fn size_bytes(&self) -> u32 {
@@ -324,14 +331,8 @@ impl Gateway {
         }
         let outdated =
             KeyPartitioning { assumed_partitions: 0, ..KeyPartitioning::new(stream.settings.partitions) };
-        let probe = ValidatedBatch {
-            publish_request: ShardPublishRequest {
-                partitioning: Some(outdated),
-                ..batch.publish_request.clone()
-            },
-            memory: BatchMemoryPermits::default(),
-            ..*batch
-        };
+        let mut probe = batch.copy_without_memory();
+        probe.publish_request.partitioning = Some(outdated);
         let mut queued_probe = self.enqueue_batch(probe).await?;
         match self.wait_for_ack(&mut queued_probe).await? {
             Ok(ack) => Ok(ack.is_duplicate),
@@ -454,26 +455,25 @@ impl Gateway {
     }
 
     /// Queues a batch at its shard's leader. If there is no leader, retries for up to `ELECTION_WAIT_TIMEOUT`, so that most
-    /// clients never notice a short election.
+    /// clients never notice a short election. A switch to other shards extends the wait.
     ///
     /// # Errors
     /// After any error, the batch is neither queued nor stored.
     pub async fn enqueue_batch(&self, mut batch: ValidatedBatch) -> Result<QueuedBatch, ApiError> {
-        let election_deadline = batch.started_at + ELECTION_WAIT_TIMEOUT;
+        let mut election_deadline = batch.started_at + ELECTION_WAIT_TIMEOUT;
         loop {
             match self.try_enqueue_batch(batch).await {
                 Ok(queued) => return Ok(queued),
                 Err(EnqueueError::Rejected(error)) => return Err(error),
-                Err(EnqueueError::NoLeader(returned_batch))
-                    if Instant::now() < election_deadline.min(returned_batch.deadline) =>
-                {
-                    batch = *returned_batch
-                }
-                Err(EnqueueError::NoLeader(batch)) => {
-                    let error =
-                        self.rejection_error(PublishRejection::NotLeader, batch.publish_request.stream);
-                    return Err(crate::quorum::name_awaited_nodes(self, batch.shard, error));
-                }
+                Err(EnqueueError::NoLeader(returned_batch)) => batch = *returned_batch,
+            }
+            let (stream, now) = (batch.publish_request.stream, Instant::now());
+            if self.catalog().state().moves().is_switching(stream) {
+                election_deadline = (now + ELECTION_WAIT_TIMEOUT).min(batch.started_at + SWITCH_WAIT_TIMEOUT);
+            }
+            if now >= election_deadline.min(batch.deadline) {
+                let error = self.rejection_error(PublishRejection::NotLeader, stream);
+                return Err(crate::quorum::name_awaited_nodes(self, batch.shard, error));
             }
             tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
         }

@@ -3,8 +3,6 @@
 //! A stored event is never rolled back. After the deadline, the response reports how many regions are missing,
 //! except in a failover domain, where the request fails.
 
-use std::collections::BTreeSet;
-
 use meridian_metadata::catalog::{ShardSetMembership, StreamRow};
 use meridian_mirror::{DurabilityWaiter, HistoryLimit};
 use meridian_shard::PublishAck;
@@ -17,9 +15,10 @@ use crate::gateway::Gateway;
 use crate::publish::batch::deadline_from_timeout;
 use crate::publish::evicted_durability::await_evicted_event;
 use meridian_reads::confirmation::{Unconfirmed, confirm_batch, needs_confirmation};
-use meridian_reads::generations::ReadGeneration;
+use meridian_reads::generations::{ReadGeneration, moved_error};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::residency::first_shard_in_range;
+use meridian_reads::routed_read::query_lane_replica;
 
 /// The position of a frame in a shard that this region writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,6 +62,14 @@ impl Gateway {
     ) -> Result<u32, ApiError> {
         let requested_region_count = durability.map_or(Ok(1), requested_region_count)?;
         self.check_region_count(requested_region_count, row)?;
+        // The setting can count regions that only the target of a move has.
+        if row.settings.min_regions > 1
+            && self.catalog().state().moves().get(row.id).is_some()
+            && let Err(error) = self.check_region_count(row.settings.min_regions, row)
+            && error.reason == Reason::NotLeader
+        {
+            return Err(error);
+        }
         Ok(requested_region_count.max(row.settings.min_regions))
     }
 
@@ -80,6 +87,10 @@ impl Gateway {
         });
         let region_count = 1 + other_regions.count();
         if requested_count as usize > region_count {
+            let joining = state.active_regions().filter(|region| state.is_joining_stream(row.id, region.id));
+            if requested_count as usize <= region_count + joining.count() {
+                return Err(moved_error(row.id));
+            }
             let problem = match state.shard_set_of(row).is_some_and(|set| set.regions.is_some()) {
                 true => format!("stream {} is restricted to too few active regions", row.name),
                 false => "too few regions have nodes and are active".to_owned(),
@@ -293,19 +304,13 @@ impl Gateway {
         lane: Lane,
         offset: Offset,
     ) -> Result<Option<(FramePosition, Hlc)>, ApiError> {
-        let generation = ReadGeneration::current(self.reads(), lane.stream);
-        let Some(shard) = self.reads().shard_of(lane) else { return Ok(None) };
-        let find_locally = |_| self.find_local_frame(lane, offset);
-        let find_remotely = |node, _| async move {
-            Ok((self.reads().peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
-        };
-        let responses = self.reads().gather_from_all_shards([shard], find_locally, find_remotely).await?;
-        generation.check(self.reads())?;
-        Ok(responses
-            .into_iter()
-            .flatten()
-            .next()
-            .map(|(seq, hlc)| (FramePosition { shard, seq, shard_era: None, tenant_and_hlc: None }, hlc)))
+        if self.reads().shard_of(lane).is_none() {
+            return Ok(None);
+        }
+        let find_locally = || self.find_local_frame(lane, offset);
+        let find_remotely = |node| self.reads().peers().find_frame(node, lane, offset);
+        let (shard, frame) = query_lane_replica(self.reads(), lane, find_locally, find_remotely).await?;
+        Ok(frame.map(|(seq, hlc)| (FramePosition { shard, seq, shard_era: None, tenant_and_hlc: None }, hlc)))
     }
 
     /// Returns the frame that contains an event in this node's replica.

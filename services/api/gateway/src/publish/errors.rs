@@ -34,7 +34,7 @@ pub(crate) fn publish_error_to_api(error: PublishError) -> ApiError {
             ApiError::new(Reason::NotReady, message).retry_after(SUGGESTED_RETRY_DELAY)
         }
         PublishError::Rejected(rejection) => match rejection {
-            PublishRejection::NotLeader => {
+            PublishRejection::NotLeader | PublishRejection::Switching => {
                 ApiError::new(Reason::NotLeader, message).retry_after(NOT_LEADER_RETRY_DELAY)
             }
             PublishRejection::ProducerFenced { current_epoch, .. } => {

@@ -26,6 +26,7 @@ use crate::publish::batch::{
 use crate::publish::idempotent::publish_idempotent;
 use crate::publish::idempotent::{CandidatePartitions, partition_of_event};
 use crate::publish::limits::batch_limits;
+use crate::publish::resend::ResendableBatch;
 use crate::quorum::no_quorum_error_for;
 use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use meridian_transport::byte_budget::BytePermit;
@@ -150,7 +151,7 @@ pub(crate) async fn publish_events(
                     )
                     .await
                 {
-                    Ok(checked) => gateway.enqueue_batch(checked).await,
+                    Ok(checked) => ResendableBatch::enqueue(gateway, checked).await,
                     Err(error) => Err(remap_error_event_indexes(error, &indices)),
                 }
             }
@@ -164,7 +165,7 @@ pub(crate) async fn publish_events(
     let is_single_batch = pending_batches.len() == 1;
     for (partition, indices, keyed_batch, queued) in pending_batches {
         let mut publish_result = match queued {
-            Ok(queued) => gateway.finish_publish(queued).await,
+            Ok(queued) => queued.finish(gateway).await,
             Err(error) => Err(error),
         };
         if let Some(batch) = keyed_batch
@@ -211,14 +212,14 @@ async fn republish(
             let checked = gateway
                 .validate_admitted_batch(&stream, partition, batch, ack_policy, memory, source)
                 .await?;
-            gateway.enqueue_batch(checked).await
+            ResendableBatch::enqueue(gateway, checked).await
         });
         pending_batches.push((indices, enqueue.await));
     }
     let (mut results, mut errors, batch_count) = (BTreeMap::new(), Vec::new(), pending_batches.len());
     for (indices, queued) in pending_batches {
         let published = match queued {
-            Ok(queued) => gateway.finish_publish(queued).await,
+            Ok(queued) => queued.finish(gateway).await,
             Err(error) => Err(error),
         };
         let published = published.map_err(|error| match error.reason {

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use meridian_batch::{BatchInfo, BatchView, Codec, FORWARDED_BATCH_EPOCH, with_offset_and_epoch};
+use meridian_reads::generations::is_moving;
 use meridian_region::{forward_result_to_wire, publish_from_wire};
 use meridian_shard::PublishRejection;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::BATCH_MEMORY_OVERHEAD_BYTES;
-use meridian_types::Timestamp;
+use meridian_types::{StreamId, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -37,6 +38,7 @@ pub async fn store_forwarded_batches(
         let Ok(Some(request)) = request else { return };
         let id = request.publish.as_ref().map_or(0, |publish| publish.id);
         let (min_regions, deadline) = (request.min_regions, deadline_from_timeout(request.timeout_ms));
+        let stream = StreamId(request.publish.as_ref().map_or(0, |publish| publish.stream_id));
         let queued = enqueue_forwarded_batch(&gateway, request, deadline).await;
         let gateway = gateway.clone();
         tokio::spawn(async move {
@@ -53,6 +55,9 @@ pub async fn store_forwarded_batches(
                         response.regions = gateway.regions_storing_frame(frame);
                     }
                     result
+                }
+                Ok(None) if is_moving(&gateway.catalog().state(), stream) => {
+                    Ok(Err(PublishRejection::Switching))
                 }
                 Ok(None) => Ok(Err(PublishRejection::NotLeader)),
                 Err(error) => Err(error),

@@ -18,6 +18,7 @@ use crate::gateway::Gateway;
 use crate::publish::batch::{
     AckPolicy, BatchMemoryPermits, BatchSource, ELECTION_WAIT_TIMEOUT, ValidatedBatch,
 };
+use crate::publish::resend::ResendableBatch;
 use crate::publish::route::HomeRoute;
 use meridian_reads::lane_read::read_with_permit;
 use meridian_reads::tier_fallback::read_lane_with_fallback;
@@ -193,13 +194,8 @@ async fn store_batch(gateway: &Gateway, mut batch: ValidatedBatch) -> Result<v1:
     let election_deadline = batch.deadline.min(batch.started_at + ELECTION_WAIT_TIMEOUT);
     loop {
         let is_forwarded = matches!(batch.route(gateway), HomeRoute::Remote(_));
-        let retry = is_forwarded.then(|| ValidatedBatch {
-            publish_request: batch.publish_request.clone(),
-            memory: BatchMemoryPermits::default(),
-            ..batch
-        });
-        let mut queued = gateway.enqueue_batch(batch).await?;
-        let result = gateway.wait_for_ack(&mut queued).await?;
+        let retry = is_forwarded.then(|| batch.copy_without_memory());
+        let (queued, result) = ResendableBatch::enqueue(gateway, batch).await?.wait_for_ack(gateway).await?;
         let retry_at = Instant::now() + HOME_ELECTION_POLL_INTERVAL;
         match (retry, result) {
             (Some(retry), Err(PublishRejection::NotLeader))

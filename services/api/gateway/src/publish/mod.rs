@@ -17,6 +17,7 @@ pub mod limits;
 pub(crate) mod pending_responses;
 pub mod placed;
 pub mod repaired;
+pub mod resend;
 mod route;
 pub mod saved_order;
 pub(crate) mod sent_batch;

@@ -11,6 +11,7 @@ use futures::FutureExt as _;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::acknowledged_ends::acknowledged_extents;
 use meridian_reads::extents::StoredLaneExtent;
+use meridian_reads::generations::{MoveRetry, moved_row};
 use meridian_types::{Cursor, Lane, Offset, ShardId, ShardRange};
 use meridian_wire::{ApiError, Reason};
 
@@ -77,6 +78,20 @@ pub(crate) fn check_not_converting(gateway: &Gateway, row: &StreamRow) -> Result
 }
 
 async fn latest_extents_in_region(
+    gateway: &Gateway,
+    row: &StreamRow,
+) -> Result<Vec<StoredLaneExtent>, ApiError> {
+    let mut retry = MoveRetry::default();
+    loop {
+        let moved = moved_row(gateway.reads(), row);
+        match latest_extents_of_generation(gateway, moved.as_deref().unwrap_or(row)).await {
+            Err(error) => retry.wait(error).await?,
+            extents => return extents,
+        }
+    }
+}
+
+async fn latest_extents_of_generation(
     gateway: &Gateway,
     stream_row: &StreamRow,
 ) -> Result<Vec<StoredLaneExtent>, ApiError> {

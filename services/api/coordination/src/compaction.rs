@@ -3,11 +3,11 @@
 //! Rows must be added in key order. A live group retains all its rows, and rows that this release cannot parse are
 //! retained too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, parse_barrier_key};
-use meridian_types::StreamId;
+use meridian_types::{Partition, StreamId};
 
 use super::content_key::stream_of_key_row;
 use super::domain_terms::stored_domain_term;
@@ -27,6 +27,10 @@ pub struct CompactionPlan {
     deleted_streams: BTreeSet<StreamId>,
     streams_with_keys: BTreeSet<StreamId>,
     streams_with_dropped_keys: BTreeSet<StreamId>,
+    /// The stream and stored partition of each discarded copy that has rows.
+    discarded_copies: BTreeSet<(StreamId, u32)>,
+    /// Each stream's highest copy fence, which implies the others.
+    last_copy_fences: BTreeMap<StreamId, u32>,
     total_rows: usize,
     retained_rows: usize,
 }
@@ -52,6 +56,18 @@ impl CompactionPlan {
         }
         self.streams_with_keys.extend(stream_of_key_row(&row.key));
         self.retained_rows += usize::from(self.retains(row));
+        if let Some((stream, revision)) = parse_key_of_kind(row, BarrierRowKind::CopyFence)
+            && self.retains(row)
+        {
+            self.retained_rows -= usize::from(self.last_copy_fences.insert(stream, revision).is_some());
+        }
+    }
+
+    /// Drops a row that belongs to a stream's discarded generation. Call this before [`Self::add_row`].
+    pub fn drop_if_discarded(&mut self, row: &StateRow, is_discarded: impl Fn(StreamId, u32) -> bool) {
+        let copy = parse_key_of_kind(row, BarrierRowKind::CopiedState);
+        self.discarded_copies
+            .extend(copy.filter(|(stream, stored)| is_discarded(*stream, Partition(*stored).generation())));
     }
 
     /// Returns the streams that have a content key.
@@ -103,6 +119,15 @@ impl CompactionPlan {
         if let Some(stream) = stream_of_key_row(&row.key) {
             return !self.streams_with_dropped_keys.contains(&stream);
         }
+        let is_superseded = |(stream, revision): (StreamId, u32)| {
+            self.last_copy_fences.get(&stream).is_some_and(|last| revision < *last)
+        };
+        if parse_key_of_kind(row, BarrierRowKind::CopyFence).is_some_and(is_superseded)
+            || parse_key_of_kind(row, BarrierRowKind::CopiedState)
+                .is_some_and(|copy| self.discarded_copies.contains(&copy))
+        {
+            return false;
+        }
         match GroupId::parse_row_key(&row.key) {
             Some((kind, id)) => {
                 self.live_groups.contains(&id)
@@ -115,9 +140,13 @@ impl CompactionPlan {
     }
 }
 
+fn parse_key_of_kind(row: &StateRow, kind: BarrierRowKind) -> Option<(StreamId, u32)> {
+    parse_barrier_key(&row.key).filter(|_| row.key.starts_with(&[kind as u8]))
+}
+
 #[cfg(test)]
 mod tests {
-    use meridian_types::{Cursor, Partition, Seq, TenantId, Timestamp};
+    use meridian_types::{Cursor, Seq, TenantId, Timestamp};
 
     use super::super::domain_terms::first_group_term;
     use super::super::group::{Group, PartitionPositions};
@@ -141,6 +170,20 @@ mod tests {
         let mut plan = CompactionPlan::default();
         rows.iter().for_each(|row| plan.add_row(row, |stream| stream == DELETED_STREAM));
         plan
+    }
+
+    #[test]
+    fn drops_rows_of_discarded_copies_and_superseded_fences() {
+        use BarrierRowKind::{CopiedState, CopyFence};
+        let rows = [(CopiedState, 1 << 11), (CopiedState, 2 << 11), (CopyFence, 1), (CopyFence, 3)].map(
+            |(kind, number)| StateRow { key: kind.key(StreamId(1), number).into(), value: vec![1].into() },
+        );
+        let mut plan = CompactionPlan::default();
+        for row in &rows {
+            plan.drop_if_discarded(row, |_, generation| generation == 1);
+            plan.add_row(row, |_| false);
+        }
+        assert_eq!((rows.map(|row| plan.retains(&row)), plan.retained_rows), ([false, true, false, true], 2));
     }
 
     #[test]

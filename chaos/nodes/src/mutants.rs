@@ -38,6 +38,8 @@ const MUTANTS: &[Target] = &[
     (PurgeTombstoneKeepValue, Compaction, &["1 x 3"]),
     (AbortedEventSupersedes, Compaction, &["1 x 3"]),
     (EvictBeforeUpload, Events, &["1 x 3", "HungBucket"]),
+    (SwitchWithoutTail, Events, &["only moves", "Events on Regional", "3 x 1", "200 ms apart", "move Shards"]),
+    (OldCopyNotPurged, Restriction, &["only moves", "2 x 1", "RestrictStream"]),
 ];
 
 pub fn find(name: &str) -> Result<Target, Error> {

@@ -203,22 +203,61 @@ fn conversions_let_a_busy_tenant_survive_a_region() {
 }
 
 /// The tests whose names start with `moves_` run in the rotation.
+fn moving_seed_reaches(features: &[&str], counters: &[&str]) {
+    next_seed_reaches(
+        "800000",
+        &[features, &["only moves"]].concat(),
+        &[counters, &["move: copies verified"]].concat(),
+    );
+}
+
 #[test]
 fn moves_survive_a_crash_after_each_step() {
-    let features = ["3 x 1", "Events", "once copying", "once begun", "once prepared"];
-    let counters = ["copying", "copied", "begun", "fenced", "prepared", "ended"]
-        .map(|step| format!("move: crashed once {step}"));
-    next_seed_reaches("800000", &features, &counters.each_ref().map(String::as_str));
+    let counters = ["copying", "copied", "begun", "fenced", "prepared", "ended", "cleaned"]
+        .map(|step| format!("move: crash once {step}"));
+    for workload in ["Events on Regional", "Restriction on Regional"] {
+        moving_seed_reaches(&["2 x 1", "7 stream moves", workload], &counters.each_ref().map(String::as_str));
+    }
 }
 
 #[test]
 fn moves_erase_an_excluded_region_which_can_return() {
-    next_seed_reaches("800000", &["3 x 1", "RestrictStream"], &["restriction: the region publishes again"]);
-    next_seed_reaches(
-        "800000",
-        &["3 x 1", "RestrictTenant"],
-        &["restriction: absent from the excluded region"],
+    let counters = [
+        "restriction: the excluded bucket had objects",
+        "restriction: absent from the excluded region",
+        "restriction: the region publishes again",
+    ];
+    for change in ["RestrictStream", "RestrictPooled", "RestrictTenant"] {
+        moving_seed_reaches(&["3 x 1", "2 stream moves", "tiered", change], &counters);
+    }
+}
+
+#[test]
+fn moves_outlast_a_full_disk_an_outage_and_transactions() {
+    for (workload, fault) in [
+        ("Events", "FullDisk once copying"),
+        ("Group", "crash once requested"),
+        ("Bank", "crash once copying"),
+    ] {
+        moving_seed_reaches(
+            &["3 x 1", "1 stream moves", "move Shards", workload, fault],
+            &[&format!("move: {fault}")],
+        );
+    }
+}
+
+#[test]
+fn moves_can_be_cancelled_or_replaced() {
+    moving_seed_reaches(
+        &["1 x 3", "Queue", "move Cancel", "move Race"],
+        &["move: Cancel finished", "move: Race finished"],
     );
+}
+
+#[test]
+fn moves_with_a_deliberate_bug_are_caught() {
+    simulator(&["mutants", "SwitchWithoutTail"], 0);
+    assert!(simulator(&["mutants", "OldCopyNotPurged"], 0).contains("RestrictionsHold"));
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod identity;
 mod kills;
 mod lag;
 mod metering;
+mod moves;
 mod no_quorum;
 mod node_kills;
 mod node_lifecycle;

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use meridian_chaos::{
-    ClusterSetup, CommandOutput, LoadGenerator, RunningCommand, TestCluster, meridian_binary_path, wait_until,
+    ClusterSetup, CommandOutput, RunningCommand, TestCluster, meridian_binary_path, wait_until,
 };
 use serde_json::Value;
 
@@ -14,13 +14,13 @@ use crate::damage::{find_in_volume, flip_bit, wait_repaired};
 use crate::support::peer_proxy::PeerProxy;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
-const EVENTS_PER_PUBLISH: usize = 50;
+pub const EVENTS_PER_PUBLISH: usize = 50;
 
-const SECRET: &str = "secret-marker";
-const PUBLIC: &str = "public-marker";
+pub const SECRET: &str = "secret-marker";
+pub const PUBLIC: &str = "public-marker";
 
 /// Publishes uncompressed events with the marker to each stream.
-fn publish_markers(cluster: &TestCluster, region: &str, round: &str) {
+pub fn publish_markers(cluster: &TestCluster, region: &str, round: &str) {
     for (stream, marker) in [("secret", SECRET), ("public", PUBLIC)] {
         let lines: Vec<String> =
             (0..EVENTS_PER_PUBLISH).map(|n| format!(r#""{marker}-{round}-{n}""#)).collect();
@@ -29,7 +29,7 @@ fn publish_markers(cluster: &TestCluster, region: &str, round: &str) {
 }
 
 /// Whether any file of the node, including its index and its log, contains `text`.
-fn is_on_disk(cluster: &TestCluster, node: &str, text: &str) -> bool {
+pub fn is_on_disk(cluster: &TestCluster, node: &str, text: &str) -> bool {
     let grep = Command::new("grep").args(["-rlF", text]).arg(cluster.node_dir(node)).output();
     !grep.expect("grep runs").stdout.is_empty()
 }
@@ -41,7 +41,7 @@ fn wait_until_on_disk(cluster: &TestCluster, node: &str, text: &str) {
 }
 
 /// Runs a command through one node. Unlike `cluster.json`, the node knows the replacements of lost nodes.
-fn run_at(cluster: &TestCluster, node: &str, line: &str) -> CommandOutput {
+pub fn run_at(cluster: &TestCluster, node: &str, line: &str) -> CommandOutput {
     let mut command = Command::new(meridian_binary_path());
     command.args(line.split(' ')).args(["--endpoint", cluster.endpoint(node)]);
     RunningCommand::start(command).finish(2 * TIMEOUT)
@@ -97,64 +97,4 @@ fn marker_never_reaches_an_excluded_region() {
     }
     assert!(proxy.has_seen("us", PUBLIC) && proxy.has_seen("uk", SECRET), "the proxy sees events");
     assert!(!proxy.has_seen("us", SECRET));
-}
-
-#[test]
-fn busy_stream_is_moved_restricted_converted_and_stored_again() {
-    let mut cluster = TestCluster::start(ClusterSetup::default());
-    cluster.create_stream("secret", 2);
-    cluster.create_stream("public", 1);
-    publish_markers(&cluster, "ap", "before");
-    assert!(is_on_disk(&cluster, "ap", SECRET));
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let mut publishers = ["us", "eu"].map(|region| {
-        let events = (0_u64..).map(move |number| {
-            let value = format!("{SECRET}-{region} {number}");
-            (value.clone(), meridian_sdk::Event::new(value).with_key(format!("key-{}", number % 8)))
-        });
-        LoadGenerator::start(&runtime, &cluster, region, "secret", 50, events)
-    });
-    let mut change = |cluster: &TestCluster, line: &str| {
-        let _ = run_at(cluster, "us", line).assert_success();
-        publishers.iter_mut().for_each(|publisher| _ = publisher.wait_for_ack(&runtime));
-    };
-
-    // A move waits for a region that is down, excludes a second move, and can be cancelled.
-    cluster.kill_with_sigkill("ap");
-    change(&cluster, "stream move secret --shards 2 --yes");
-    let stream: Value = run_at(&cluster, "us", "stream show secret --json").assert_success().json();
-    assert_eq!(stream["move"]["state"], "copying", "{stream}");
-    let _ = run_at(&cluster, "us", "stream move secret --shards 3 --yes")
-        .assert_failed_with(&["another move is in progress"]);
-    change(&cluster, "stream move secret --cancel --yes");
-    cluster.start_node("ap");
-    change(&cluster, "stream move secret --cancel --wait --yes");
-
-    change(&cluster, "stream update secret --regions us,eu --wait --yes");
-    assert!(!is_on_disk(&cluster, "ap", SECRET) && is_on_disk(&cluster, "ap", PUBLIC));
-    change(&cluster, "stream move secret --shards 3 --wait --yes");
-    change(&cluster, "stream convert secret --to ordered --home us --yes");
-    assert!(!is_on_disk(&cluster, "ap", SECRET));
-    change(&cluster, "stream update secret --all-regions --wait --yes");
-    publish_markers(&cluster, "ap", "after");
-
-    let acked = publishers.map(|publisher| publisher.finish(&runtime));
-    let count = 2 * EVENTS_PER_PUBLISH + acked.iter().map(Vec::len).sum::<usize>();
-    cluster.wait_converged("secret", TIMEOUT);
-    for region in cluster.regions() {
-        let (mut rows, options) = (Vec::new(), ["--from", "start", "--until-latest"]);
-        meridian_chaos::consume_with_options(&cluster, &region, "secret", &options, TIMEOUT, |row| {
-            rows.push(row)
-        });
-        assert_eq!(rows.len(), count, "{region}");
-        for (origin, acked) in ["us", "eu"].iter().zip(&acked) {
-            let rows = rows.iter().filter(|row| row.value.starts_with(&format!("{SECRET}-{origin} ")));
-            let mut stored: Vec<_> = rows.map(|row| (row.partition, row.offset, &row.value)).collect();
-            let mut expected: Vec<_> =
-                acked.iter().map(|event| (event.partition, event.offset, &event.value)).collect();
-            stored.sort_by_key(|event| event.0);
-            expected.sort_by_key(|event| event.0);
-            assert_eq!(stored, expected, "the events from {origin} in {region}");
-        }
-    }
 }

@@ -21,24 +21,32 @@ fn zone_of(node: u32) -> &'static str {
     ZONES[node as usize - 1]
 }
 
-fn set_zone(cluster: &TestCluster, name: &str, zone: &str) {
+pub fn set_zone(cluster: &TestCluster, name: &str, zone: &str) {
     cluster.edit_config(name, |table| {
         table["node"].as_table_mut().expect("a section").insert("zone".to_owned(), zone.into());
     });
 }
 
-fn wait_for_finding(cluster: &TestCluster, text: &str) {
+/// Adds a node to region us, and returns its name.
+pub fn add_node(cluster: &mut TestCluster, zone: &str) -> String {
+    let name = cluster.prepare_node("us");
+    set_zone(cluster, &name, zone);
+    let _ = cluster.run_cli_with_node_config(&["format"], &name).assert_success();
+    cluster.spawn_node(&name);
+    let _ = cluster.run_cli_with_node_config(&["node", "add"], &name).assert_success();
+    cluster.wait_ready(&name);
+    name
+}
+
+pub fn wait_for_finding(cluster: &TestCluster, text: &str) {
     wait_until(&format!("`check` says {text:?}"), WAIT_TIMEOUT, || {
         // `check` is expensive for every node, and its verdict is cached for this long.
         std::thread::sleep(Duration::from_secs(1));
         let report: Value = cluster.run_cli(&["check", "--json"]).json();
         let findings = report["findings"].as_array().expect("a list");
-        let finding = findings.iter().find(|finding| finding["check"] == "zones").map(Value::to_string);
-        finding
-            .clone()
-            .filter(|finding| finding.contains(text))
-            .map(drop)
-            .ok_or_else(|| format!("{finding:?}"))
+        let findings: String =
+            findings.iter().filter(|finding| finding["check"] == "zones").map(Value::to_string).collect();
+        if findings.contains(text) { Ok(()) } else { Err(findings) }
     });
 }
 
@@ -69,13 +77,8 @@ fn grows_to_three_zones_and_loses_one_under_load() {
         cluster.start_node(name);
         wait_for_finding(&cluster, remedy);
     }
-    for _ in 0..3 {
-        let name = cluster.prepare_node("us");
-        set_zone(&cluster, &name, zone_of(cluster.node_id(&name)));
-        let _ = cluster.run_cli_with_node_config(&["format"], &name).assert_success();
-        cluster.spawn_node(&name);
-        let _ = cluster.run_cli_with_node_config(&["node", "add"], &name).assert_success();
-        cluster.wait_ready(&name);
+    for node in 4..=6 {
+        add_node(&mut cluster, zone_of(node));
     }
     wait_for_finding(&cluster, "survives the loss of any one zone (a, b, c)");
     let list = String::from_utf8(cluster.run_cli(&["node", "list"]).assert_success().stdout).expect("UTF-8");

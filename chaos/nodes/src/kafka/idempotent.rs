@@ -77,7 +77,18 @@ impl Client<'_> {
         partition: &TopicPartition,
         offset: i64,
     ) -> Result<(), Error> {
+        self.commit_with_metadata(group, partition, offset, "").await
+    }
+
+    pub async fn commit_with_metadata(
+        &mut self,
+        group: &str,
+        partition: &TopicPartition,
+        offset: i64,
+        metadata: &str,
+    ) -> Result<(), Error> {
         let commit = OffsetCommitRequestPartition::default()
+            .with_committed_metadata(Some(metadata.to_owned().into()))
             .with_partition_index(partition.index)
             .with_committed_offset(offset);
         let topic = OffsetCommitRequestTopic::default()

@@ -16,7 +16,8 @@ const SEED_SALT: u64 = 0x6d6f_7665_7300_0000;
 pub const REQUEST_STEP: &str = "requested";
 /// The steps that nodes log during a move.
 const STEPS: [&str; 7] = ["copying", "copied", "begun", "fenced", "prepared", "ended", "cleaned"];
-const TENANT_STEPS: [&str; 4] = ["PHASE_PREPARING", "PHASE_COPYING", "PHASE_SWITCHED", "PHASE_PURGING"];
+const TENANT_STEPS: [&str; 5] =
+    ["PHASE_PREPARING", "PHASE_COPYING", "PHASE_SWITCHED", "PHASE_PURGING", "PHASE_ERASING"];
 /// Long enough for an election, and for another region to end an abandoned switch.
 const OUTAGE_MS: u64 = 9_000;
 
@@ -135,7 +136,6 @@ impl Plan {
             self.steps.retain(|step| !step.action.is_move());
             (self.automatic_failover, self.majority_lease) = (false, false);
             match pick(random, &[RestrictStream, RestrictPooled, RestrictTenant]) {
-                RestrictTenant => vec![RestrictTenant],
                 first if count == 3 => vec![first, Shards, Return],
                 first => [first, Return].into_iter().cycle().take(count.max(2)).collect(),
             }

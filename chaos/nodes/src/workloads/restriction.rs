@@ -52,7 +52,10 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let (group, partition) =
         (context.name("stopped"), TopicPartition { topic: writer.stream.clone(), index: 0 });
     read_to(writer, allowed[0], &mut Reading::default(), &end_of_history).await;
-    let commit = Box::pin(Client::new(context, allowed[0]).commit_offset(&group, &partition, 1)).await;
+    // The search for events also finds this.
+    let note = format!("{}note", writer.value_prefix);
+    let commit =
+        Box::pin(Client::new(context, allowed[0]).commit_with_metadata(&group, &partition, 1, &note)).await;
     commit.map_err(|error| Progress.violated(format!("cannot commit for {group}: {error}")))?;
     context.ready().await;
 

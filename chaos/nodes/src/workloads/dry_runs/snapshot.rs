@@ -29,6 +29,8 @@ pub struct Snapshot {
     copies: BTreeSet<(String, &'static str)>,
     /// Each object with each region that has begun or finished erasing it.
     erasures: BTreeSet<(String, String)>,
+    /// Each stream's shards, and the state of its move.
+    placements: BTreeMap<String, (Option<v1::ShardRange>, Option<i32>)>,
     topology: Vec<v1::Region>,
 }
 
@@ -45,6 +47,9 @@ impl Snapshot {
         let mut objects = vec![(format!("tenant {}", tenant.name), tenant.regions, 0_u64, None)];
         for stream in streams {
             let name = format!("stream {}/{}", tenant.name, stream.name.unwrap_or_default().stream);
+            snapshot
+                .placements
+                .insert(name.clone(), (stream.shards, stream.shard_move.map(|current| current.state)));
             objects.push((name, stream.regions, stream.version, stream.settings));
         }
         for (name, regions, version, settings) in objects {
@@ -66,9 +71,12 @@ impl Snapshot {
         self.objects.len() > 1
     }
 
-    /// Whether the cluster's regions have changed, or a draining region has begun to erase its copy.
+    /// Whether the cluster's regions have changed, a move has advanced, or a draining region has begun to erase its copy.
     pub fn has_background_change(&self, after: &Self) -> bool {
-        self.topology != after.topology || !after.erasures.is_subset(&self.erasures)
+        let has_moved = self.placements.iter().any(|(name, old)| {
+            after.placements.get(name).is_some_and(|new| old != new && (old.0 != new.0 || old.1.is_some()))
+        });
+        has_moved || self.topology != after.topology || !after.erasures.is_subset(&self.erasures)
     }
 
     /// Checks the state after a dry run.

@@ -70,7 +70,7 @@ type Publisher struct {
 	ended   chan struct{}
 	// The stream's maximum event size when the publisher was created.
 	eventLimit int
-	// Whether the stream has its own shards. Only such a stream can be restricted to regions, now or later.
+	// Whether the stream had regions or its own shards when the publisher was created. A failover checks the regions in any case.
 	mayBeRestricted bool
 	// Time without a response from the region before the publisher fails over, if the settings name several regions.
 	failoverTimeout time.Duration
@@ -159,7 +159,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 		ended:               make(chan struct{}),
 		wakeup:              make(chan struct{}, 1),
 		eventLimit:          eventSizeLimit(row.GetStream().GetSettings().GetLabels()),
-		mayBeRestricted:     row.GetStream().GetShards() != nil,
+		mayBeRestricted:     row.GetStream().GetShards() != nil || len(row.GetStream().GetRegions()) > 0,
 		mayHaveHome:         row.GetStream().GetHome() != nil,
 		failoverTimeout:     regionFailoverTimeout,
 		failsOverEarly:      deduplicatesAcrossRegions(row.GetStream()),

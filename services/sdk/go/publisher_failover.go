@@ -124,9 +124,6 @@ func (p *Publisher) fetchStream(target *node) (*meridianv1.Stream, error) {
 // checkRegion returns an error unless the stream is unrestricted, or the node's region has one of the states. It keeps the events of a
 // restricted stream from being sent to a region that would only reject them.
 func (p *Publisher) checkRegion(target *node, region string, states ...meridianv1.StreamRegion_State) error {
-	if !p.mayBeRestricted {
-		return nil
-	}
 	stream, err := p.fetchStream(target)
 	if err != nil {
 		return err

@@ -49,7 +49,10 @@ func (p *Publisher) run() {
 				continue
 			}
 			// A draining region still tells whether it has stored a batch.
-			if err = p.checkRegion(node, region, meridianv1.StreamRegion_STATE_ACTIVE, meridianv1.StreamRegion_STATE_DRAINING); err == nil {
+			if p.mayBeRestricted {
+				err = p.checkRegion(node, region, meridianv1.StreamRegion_STATE_ACTIVE, meridianv1.StreamRegion_STATE_DRAINING)
+			}
+			if err == nil {
 				hasResponse, err = p.sendTo(node)
 			}
 		}

@@ -255,6 +255,26 @@ func TestPublisherLeavesDrainingRegionWithoutErrors(t *testing.T) {
 	}
 }
 
+func TestPublisherFailoverFollowsLaterRestriction(t *testing.T) {
+	us, ap, eu := newReliableNode(1, "us"), newReliableNode(1, "ap"), newReliableNode(1, "eu")
+	publisher := publisherFor(t, us, ap, eu)
+	if err := publishNumbers(t, publisher, 0, 1); err != nil {
+		t.Fatal(err)
+	}
+	for _, node := range []*fakeNode{us, ap, eu} {
+		node.mu.Lock()
+		node.streamRegions = []*meridianv1.StreamRegion{{Name: "eu", State: meridianv1.StreamRegion_STATE_ACTIVE}}
+		node.mu.Unlock()
+	}
+	us.isClosed.Store(true)
+	if err := publishNumbers(t, publisher, 1, 3); err != nil {
+		t.Fatal(err)
+	}
+	if ap.stored() > 0 || !slices.Equal(eu.numbers(t), []int{1, 2}) {
+		t.Errorf("eu holds %v, and ap holds %d events", eu.numbers(t), ap.stored())
+	}
+}
+
 func TestPublisherSendsRestrictedEventsOnlyToAllowedRegions(t *testing.T) {
 	restrictedNode := func(region string) *fakeNode {
 		node := newReliableNode(1, region)

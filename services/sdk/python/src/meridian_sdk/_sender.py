@@ -167,8 +167,9 @@ class Sender(Resource):
         self._region = region if self._region is None else self._region
         if region != self._region:
             return
-        # A draining region still tells whether it has stored a batch.
-        await self._check_region(node, proto.StreamRegion.STATE_DRAINING)
+        if self._stream.HasField("shards") or self._stream.regions:
+            # A draining region still tells whether it has stored a batch.
+            await self._check_region(node, proto.StreamRegion.STATE_DRAINING)
         with closing(await self._cluster.connect(node)) as connection:
             call = await connection.open(PUBLISH_BATCHES, proto.PublishBatchesResponse)
             self._wakeup = call.wakeup
@@ -265,8 +266,6 @@ class Sender(Resource):
 
     async def _check_region(self, node: Node, also_allowed: int | None = None) -> None:
         """Keeps the events of a restricted stream from being sent to a region that must not store them."""
-        if not self._stream.HasField("shards"):
-            return
         rows = (await self._cluster.attempt(node, proto.GetStreamRequest(stream=self._stream.name))).stream.regions
         active = [row.name for row in rows if row.state == proto.StreamRegion.STATE_ACTIVE]
         if active and node.region not in active + [row.name for row in rows if row.state == also_allowed]:

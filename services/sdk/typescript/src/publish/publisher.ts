@@ -113,7 +113,7 @@ export class Publisher<V = Bytes> implements AsyncDisposable {
     const durability = { level: Level.REGIONS, regions: inRange('regions', regions, 0, 2 ** 16) };
     this.#sender = new Sender(cluster, this.#outbox, {
       request: { stream: cluster.ref(stream), ...(regions > 0 && { durability, deadlineMs: BigInt(withinMs) }) },
-      mayBeRestricted: row.shards !== undefined,
+      mayBeRestricted: row.shards !== undefined || row.regions.length > 0,
       mayHaveHome: () => row.home !== undefined || row.id !== this.#outbox.streamId,
       failoverAfterMs: inRange('failoverAfterMs', options.failoverAfterMs ?? 10_000, 1, DAY_MS),
       failsOverEarly: options.failoverAfterMs === undefined && hasTenantHome(row),

@@ -21,7 +21,7 @@ const LOSSLESS_FAILOVER_MS = 2000;
 export interface SenderOptions {
   /** The fields that all requests share. */
   request: Pick<RequestOf<typeof publishBatches>, 'stream' | 'durability' | 'deadlineMs'>;
-  /** Whether the stream has its own shards. Only such a stream can be restricted to regions. */
+  /** Whether the stream had regions or its own shards at first. A failover checks the regions in any case. */
   mayBeRestricted: boolean;
   /** Whether the stream had a home when the publisher was created, or has been recreated since. */
   mayHaveHome: () => boolean;
@@ -86,7 +86,7 @@ export class Sender {
           throw unreachable(`no endpoint leads to region ${this.#region} any more`);
         }
         // A draining region still tells whether it has stored a batch.
-        await this.#checkPlacement(node, [State.ACTIVE, State.DRAINING], signal);
+        if (this.options.mayBeRestricted) await this.#checkPlacement(node, [State.ACTIVE, State.DRAINING], signal);
         await this.#sendThrough(node, signal);
       } catch (error) {
         this.outbox.onDisconnected();
@@ -229,7 +229,6 @@ export class Sender {
 
   /** Keeps the events of a restricted stream from being sent to a region that must not receive them. */
   async #checkPlacement(node: Node, states: State[], signal: AbortSignal): Promise<void> {
-    if (!this.options.mayBeRestricted) return;
     const request = { stream: this.options.request.stream };
     const regions = (await this.cluster.attempt(node, StreamService.method.getStream, request, signal)).stream?.regions;
     const allowed = regions

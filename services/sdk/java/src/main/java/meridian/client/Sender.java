@@ -58,7 +58,9 @@ final class Sender implements Runnable {
           Node node = cluster.nodes.pick(region);
           region = region == null ? cluster.regionOf(node) : region;
           if (cluster.regionOf(node).equals(region)) {
-            checkRegion(node, List.of(StreamRegion.State.STATE_ACTIVE, StreamRegion.State.STATE_DRAINING));
+            if (options.initialStream().hasShards() || !options.initialStream().getRegionsList().isEmpty()) {
+              checkRegion(node, List.of(StreamRegion.State.STATE_ACTIVE, StreamRegion.State.STATE_DRAINING));
+            }
             sendTo(node);
           }
         } catch (MeridianException e) {
@@ -184,9 +186,6 @@ final class Sender implements Runnable {
 
   /** Keeps the events of a restricted stream from being sent to a region that must not see them. */
   private void checkRegion(Node node, List<StreamRegion.State> states) {
-    if (!options.initialStream().hasShards()) {
-      return;
-    }
     List<StreamRegion> rows = fetchStream(node).getRegionsList();
     String allowed = String.join(",", rows.stream().filter(row -> row.getState() == states.get(0)).map(StreamRegion::getName).toList());
     if (!allowed.isEmpty() && rows.stream().noneMatch(row -> row.getName().equals(node.region) && states.contains(row.getState()))) {

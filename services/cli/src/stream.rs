@@ -32,6 +32,7 @@ use crate::stream_regions::{
 };
 use crate::topic_settings::KafkaTopicArgs;
 use crate::transaction::SkipStalledTransactionsArgs;
+use crate::verify::excluded::find_readable_group_state;
 
 /// The permission to change and delete streams.
 const MANAGE_STREAMS_PERMISSION: &str = "manage-streams";
@@ -452,6 +453,8 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
     });
     let mut stream = update.await?;
     if args.wait {
+        // A change in place keeps the exit code of release 0.3.0.
+        let is_moved = stream.shard_move.is_some() || stream.shards != current_stream.shards;
         Box::pin(shard_move::wait_until_moved(&admin, &args.stream, stream)).await?;
         for follower in admin.list_streams().await? {
             if follower.settings.as_ref().is_some_and(|settings| settings.dead_letters_of == args.stream) {
@@ -462,6 +465,16 @@ async fn update_stream(args: UpdateStreamArgs) -> CommandOutcome {
         let current_regions = || admin.get_stream(&args.stream).map_ok(|stream| stream.regions);
         regions::wait_until_copies_erased(current_regions).await?;
         stream = admin.get_stream(&args.stream).await?;
+        if !stream.regions.is_empty()
+            && let Some(region) =
+                Box::pin(find_readable_group_state(&args.connection, &args.stream, &stream.regions)).await
+        {
+            let message = format!("the events are erased, but the erasure is incomplete: {region}");
+            if is_moved {
+                return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
+            }
+            eprintln!("meridian: {message}");
+        }
     }
     let mut remaining = Vec::new();
     if let Some(names) = dead_letters {

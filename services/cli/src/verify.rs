@@ -1,7 +1,7 @@
 //! Implements `meridian verify`, which checks that all regions that store a stream have identical data. For a
 //! restricted stream, it also checks that the excluded regions store none of the data.
 
-mod excluded;
+pub mod excluded;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -25,9 +25,8 @@ pub(crate) fn destination_shards(catalog: &Catalog, row: &StreamRow) -> Option<S
 pub(crate) fn move_status(catalog: &Catalog, row: &StreamRow) -> Option<v1::StreamMove> {
     let target = destination_shards(catalog, row).map(shards_to_wire);
     let Some(pending) = catalog.moves().get(row.id) else {
-        let confirmed = &catalog.moves().cleanup(row.id)?.confirmed_nodes;
-        let pending_nodes =
-            catalog.nodes().map(|node| node.id.0).filter(|id| !confirmed.contains(id)).collect();
+        let unconfirmed = catalog.unconfirmed_nodes_of_cleanup(catalog.moves().cleanup(row.id)?);
+        let pending_nodes = unconfirmed.iter().map(|node| node.0).collect();
         return Some(v1::StreamMove {
             state: MoveState::CleaningUp.into(),
             target,
@@ -47,6 +46,11 @@ pub(crate) fn move_status(catalog: &Catalog, row: &StreamRow) -> Option<v1::Stre
         total_bytes: pending.progress.total_bytes,
         waiting_for: pending.progress.waiting_for.clone(),
         pending_nodes: Vec::new(),
+        joining_regions: catalog
+            .event_storing_regions()
+            .filter(|region| catalog.is_joining_stream(row.id, region.id))
+            .map(|region| region.name.to_string())
+            .collect(),
     })
 }
 
@@ -79,14 +83,28 @@ fn may_erase_deleted_stream(catalog: &Catalog, tenant: TenantId, region: RegionI
 
 /// Like [`stream_regions`], for a tenant's state and all its streams.
 pub(crate) fn tenant_regions(catalog: &Catalog, tenant: &TenantRow) -> Vec<v1::StreamRegion> {
-    if let Some(pending) = catalog.tenant_move(tenant.id).filter(|pending| !pending.regions.is_empty()) {
-        let regions = catalog.event_storing_regions().map(|region| {
-            let state = if pending.regions.contains(&region.name) { State::Active } else { State::Draining };
-            v1::StreamRegion { name: region.name.to_string(), state: state.into(), corrupt_nodes: Vec::new() }
-        });
-        return regions.collect();
-    }
-    with_remaining_copies(catalog, regions_to_wire(catalog, tenant.shard_set_shards), |region| {
+    let members = match catalog.tenant_move(tenant.id) {
+        Some(pending) if pending.regions.is_empty() => Vec::new(),
+        Some(pending) => {
+            let shard = first_shard_in_range(tenant.shard_set_shards);
+            let regions = catalog.event_storing_regions().filter_map(|region| {
+                let state = match pending.regions.contains(&region.name) {
+                    true => State::Active,
+                    false => {
+                        State::from(catalog.shard_set_membership(region.id, shard)?).max(State::Draining)
+                    }
+                };
+                Some(v1::StreamRegion {
+                    name: region.name.to_string(),
+                    state: state.into(),
+                    corrupt_nodes: Vec::new(),
+                })
+            });
+            regions.collect()
+        }
+        None => regions_to_wire(catalog, tenant.shard_set_shards),
+    };
+    with_remaining_copies(catalog, members, |region| {
         misplaced_streams(catalog, tenant.id)
             .filter_map(|row| state_of_copy(catalog, row, region))
             .chain(may_erase_deleted_stream(catalog, tenant.id, region).then_some(State::Erasing))

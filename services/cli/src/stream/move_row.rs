@@ -14,6 +14,7 @@ pub struct MoveRow {
     total_bytes: u64,
     waiting_for: Option<String>,
     pending_nodes: Vec<u32>,
+    joining_regions: Vec<String>,
 }
 
 impl MoveRow {
@@ -30,6 +31,7 @@ impl MoveRow {
             total_bytes: current.total_bytes,
             waiting_for: Some(current.waiting_for.clone()).filter(|cause| !cause.is_empty()),
             pending_nodes: current.pending_nodes.clone(),
+            joining_regions: current.joining_regions.clone(),
         }
     }
 
@@ -40,6 +42,9 @@ impl MoveRow {
         }
         if !self.pending_nodes.is_empty() {
             parts.push(format!("unconfirmed nodes: {}", listed(&self.pending_nodes)));
+        }
+        if !self.joining_regions.is_empty() {
+            parts.push(format!("not yet served in {}", listed(&self.joining_regions)));
         }
         parts.extend(self.waiting_for.clone());
         parts.join("; ")

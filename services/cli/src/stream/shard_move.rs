@@ -116,18 +116,26 @@ pub async fn wait_until_moved(
 ) -> Result<Stream, CommandFailure> {
     let Some(awaited) = &requested.shard_move else { return Ok(requested) };
     let failure = |message| CommandFailure { exit_code: CommandExitCode::CheckFailed, message };
-    let mut next_report = Instant::now();
+    let (mut next_report, mut last_seen_at) = (Instant::now(), Instant::now());
     loop {
         let stream = Box::pin(admin.get_stream(name)).await?;
         if let Some(message) = regions::blocked_erasure_message(&stream.regions) {
             return Err(failure(message));
         }
-        match stream.shard_move.as_ref().filter(|current| current.target == awaited.target) {
+        if stream.id > requested.id {
+            return Err(failure(format!("stream {name} was deleted and created again during its move")));
+        }
+        let current = stream.shard_move.as_ref().filter(|current| current.target == awaited.target);
+        if current.is_some() {
+            last_seen_at = Instant::now();
+        }
+        match current {
             // The node has not applied the request yet.
-            None if stream.id == requested.id && stream.version < requested.version => {}
+            None if (stream.id, stream.version) < (requested.id, requested.version) => {}
             None if stream.shards == awaited.target => {
                 return Ok(stream);
             }
+            None if last_seen_at.elapsed() < regions::CATALOG_LAG_TIMEOUT => {}
             None => {
                 return Err(failure(format!(
                     "the move of stream {name} was cancelled or replaced; see `meridian stream show`"

@@ -2,15 +2,18 @@
 //! Each node of those regions reports what is on its own disk.
 
 use std::fmt;
+use std::time::Duration;
 
 use futures::future::{join_all, select_ok};
-use meridian_connect::target::RegionClient;
+use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_sdk::residency::is_stored_in;
 use meridian_sdk::v1::stream_region::State;
 use meridian_sdk::v1::{ListLanesResponse, StreamRegion};
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::human;
 use serde::Serialize;
+
+const GROUP_STATE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result for a region that must not store the stream.
 #[derive(Debug, Serialize)]
@@ -95,6 +98,24 @@ pub async fn check_excluded_regions(
         ExcludedRegion { region: region.clone(), status }
     });
     join_all(checks).await
+}
+
+/// Returns an excluded region that has readable group state of the stream. Warns if a region cannot be checked.
+pub async fn find_readable_group_state(
+    connection: &ConnectionFlags,
+    stream: &str,
+    restriction: &[StreamRegion],
+) -> Option<ExcludedRegion> {
+    let nodes = connection.node_clients_by_region(GROUP_STATE_CHECK_TIMEOUT).await.unwrap_or_default();
+    let regions = check_excluded_regions(&nodes, stream, restriction).await;
+    if nodes.is_empty()
+        || regions.iter().any(|row| matches!(row.status, ExcludedRegionStatus::Unknown { .. }))
+    {
+        eprintln!(
+            "meridian: cannot check all excluded regions for old group state; run `meridian verify {stream}`"
+        );
+    }
+    regions.into_iter().find(|row| matches!(row.status, ExcludedRegionStatus::HoldsGroupState { .. }))
 }
 
 async fn check_excluded_region_nodes(nodes: &[Admin], stream: &str) -> ExcludedRegionStatus {

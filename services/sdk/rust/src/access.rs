@@ -75,7 +75,7 @@ impl Admin {
     }
 
     /// Restricts a tenant's streams, dead letters and group state to `regions`, or to all regions if the list is empty.
-    /// A region that is no longer listed erases its copy, and cannot be added again.
+    /// A region that is no longer listed erases its copy, and only [`Admin::move_tenant_to_regions`] can add it again.
     ///
     /// # Errors
     /// [`SdkError`], for example if an unrestricted tenant already has streams, or if a node runs an older release.
@@ -88,7 +88,8 @@ impl Admin {
         call!(self.access, set_tenant_regions, request).map(drop)
     }
 
-    /// Like [`Admin::set_tenant_regions`], but also restricts a tenant that has streams. They move in the background.
+    /// Like [`Admin::set_tenant_regions`], but also restricts a tenant that has streams, or adds a region that has
+    /// erased the tenant. The tenant's data then moves in the background.
     ///
     /// # Errors
     /// [`SdkError`], for example if a locked tenant would gain a region.

@@ -26,7 +26,7 @@ pub struct TenantSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region_ref: Option<RegionRef>,
     /// Regions that may store the tenant's data. Defaults to all regions. A region that is removed from the list erases
-    /// its copy, and cannot be added again. To lift a restriction, write `["*"]`.
+    /// its copy. To lift a restriction, write `["*"]`.
     #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
     /// Whether the cluster refuses to add regions to the tenant. Requires `regions`. Unchanged if omitted.

@@ -11,6 +11,8 @@ use crate::change::{Confirm, is_in_dry_run};
 use crate::exit::{CommandExitCode, CommandFailure};
 
 const ERASURE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long `--wait` allows for a lagging node before it reports a move as cancelled.
+pub const CATALOG_LAG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of each region, by name. Empty if there is no restriction.
 pub type RegionStates = BTreeMap<String, &'static str>;

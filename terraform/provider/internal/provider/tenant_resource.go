@@ -50,7 +50,7 @@ func (*tenantModel) schema() schema.Schema {
 				PlanModifiers:       []planmodifier.String{replaceWithWarning("A tenant cannot be renamed.")},
 				MarkdownDescription: "Name of the tenant. Changing it replaces the tenant."},
 			"regions": regionsAttribute("Regions that may store the tenant's streams, dead letters and group state. Defaults to all regions. " +
-				"Existing streams move in the background, and a removed region cannot return. If you never set it, Terraform leaves the tenant's regions unchanged."),
+				"Existing streams move in the background. If you never set it, Terraform leaves the tenant's regions unchanged."),
 			"regions_locked": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Whether the cluster refuses to add regions to the tenant, which must be restricted. " +
 					"Only `false` unlocks it. If you omit or remove the attribute, the lock stays unchanged."},
@@ -89,7 +89,7 @@ func (c *clusterClient) setRegions(ctx context.Context, plan, state *tenantModel
 		_, err = c.access.SetTenantRegionsLock(ctx, lock)
 	}
 	if regions := regionNames(plan.Regions); err == nil && !slices.Equal(regions, regionNames(state.Regions)) {
-		_, err = c.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: lock.Name, Regions: regions, MoveStreams: true})
+		_, err = c.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: lock.Name, Regions: regions, MoveStreams: current != nil})
 	}
 	if err == nil && changesLock && lock.RegionsLocked {
 		_, err = c.access.SetTenantRegionsLock(ctx, lock)

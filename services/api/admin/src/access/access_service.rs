@@ -210,15 +210,15 @@ impl AccessApi {
         // Clients also make this call to create a restricted tenant, which must not erase an existing one's events.
         let catalog = self.0.catalog().state();
         if !request.move_streams
-            && !request.regions.is_empty()
-            && catalog.stream_count(tenant) > 0
             && catalog.tenant_move(tenant).is_none()
-            && catalog.tenant(tenant).is_some_and(|row| row.shard_set_shards.is_none())
+            && catalog.tenant_needs_move(tenant, &regions)
         {
+            let is_first = catalog.tenant(tenant).is_some_and(|row| row.shard_set_shards.is_none());
             let message = format!(
-                "cannot restrict tenant {} to regions: it already has streams. To move them, run `meridian tenant \
-                 update --regions` of release 0.4.0 or later",
-                request.name
+                "cannot change the regions of tenant {}: {}. To move it, run `meridian tenant update --regions` of \
+                 release 0.4.0 or later, or set `move_streams`",
+                request.name,
+                if is_first { "it already has streams" } else { "its data must be copied to other shards" }
             );
             return Err(ApiError::new(Reason::CatalogRefused, message));
         }
@@ -282,6 +282,7 @@ impl AccessApi {
             name: row.name.to_string(),
             regions: tenant_regions(&state, row),
             move_progress: tenant_move_progress(&state, row),
+            has_unerasable_group_state: state.has_unerasable_group_state(row.id),
             regions_locked: row.regions_locked,
             kafka_defaults: state.homes().kafka_defaults(row.id),
             survival: state.homes().domain(row.id).map(|domain| survival_to_wire(&state, domain)),

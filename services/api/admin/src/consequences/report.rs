@@ -21,10 +21,6 @@ impl Object {
         Self { noun, name: name.to_string() }
     }
 
-    pub fn is_stream(&self) -> bool {
-        self.noun == "stream"
-    }
-
     pub fn stream(catalog: &Catalog, stream: &StreamRow) -> Self {
         let tenant = catalog.tenant(stream.tenant).map_or("", |row| row.name.as_str());
         Self { noun: "stream", name: format!("{tenant}/{}", stream.name) }

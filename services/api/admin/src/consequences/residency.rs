@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use meridian_metadata::catalog::{Catalog, FeatureLevel, ShardSetMembership};
+use meridian_metadata::catalog::{Catalog, FeatureLevel, ShardSetMembership, TenantRow};
 use meridian_types::{RegionId, ShardNo, ShardRange};
 use meridian_wire::v1::consequence::Kind;
 
@@ -37,6 +37,23 @@ impl Residency {
         }
     }
 
+    /// Counts the regions that a pending move has requested as the allowed ones.
+    pub fn of_tenant(catalog: &Catalog, tenant: &TenantRow) -> Self {
+        let current = Self::of(catalog, tenant.shard_set_shards);
+        let Some(pending) = catalog.tenant_move(tenant.id) else { return current };
+        let is_restricted = !pending.regions.is_empty();
+        let allowed: Vec<_> = catalog
+            .event_storing_regions()
+            .filter(|row| !is_restricted || pending.regions.contains(&row.name))
+            .collect();
+        Self {
+            storing: current.storing,
+            allowed: allowed.iter().map(|row| row.id).collect(),
+            lasting: allowed.iter().filter(|row| row.removal.is_none()).map(|row| row.id).collect(),
+            is_restricted,
+        }
+    }
+
     /// Describes how `new` lets the data reach more regions, if it does.
     pub fn describe_widening(&self, new: &Self, catalog: &Catalog) -> Option<String> {
         let gained = region_names(catalog, &new.allowed - &self.allowed);
@@ -52,12 +69,11 @@ impl Residency {
 
 pub(super) fn compare_residency(
     change: Change<'_>,
-    [old_shards, new_shards]: [Option<ShardRange>; 2],
+    [old, new]: [Residency; 2],
     object: &Object,
     report: &mut Report,
 ) {
     let Change { before, after } = change;
-    let (old, new) = (Residency::of(before, old_shards), Residency::of(after, new_shards));
     if let Some(effect) = old.describe_widening(&new, after) {
         report.add(Kind::DataLeavesRegion, object, effect);
     }
@@ -65,18 +81,17 @@ pub(super) fn compare_residency(
     let stays_in_cluster = |id: &RegionId| after.region(*id).is_some_and(|row| row.removal.is_none());
     let erasing = region_names(after, old.lasting.difference(&new.lasting).copied().filter(stays_in_cluster));
     if !erasing.is_empty() {
-        let permanence = if object.is_stream() && after.has_feature_level(FeatureLevel::V0_4) {
+        let permanence = if after.has_feature_level(FeatureLevel::V0_4) {
             ""
         } else {
-            ", which cannot be added again"
+            ", which cannot be added again until the upgrade is finalised"
         };
         let effect = format!(
             "be erased in {erasing}{permanence}; clients there stop, and their regional groups and queues end"
         );
         report.add(Kind::DataErased, object, effect);
     }
-    // A move copies the events first.
-    if old_shards == new_shards && !old.storing.is_empty() && old.storing.is_disjoint(&new.storing) {
+    if !old.storing.is_empty() && old.storing.is_disjoint(&new.storing) {
         let effect = format!("lose all data, which is stored only in {}", region_names(before, old.storing));
         report.add(Kind::DataErased, object, effect);
     } else if old.storing.len() == 1 && old.storing.iter().all(|id| change.begins_restore_of(*id)) {

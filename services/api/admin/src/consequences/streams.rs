@@ -68,7 +68,9 @@ fn possibly_affected_streams(change: Change<'_>) -> BTreeSet<StreamId> {
     for set in before.shard_sets().filter(|set| after.shard_set(set.id()) != Some(*set)) {
         match &set.owner {
             ShardSetOwner::Streams(streams) => ids.extend(streams),
-            ShardSetOwner::Tenant(tenant) => ids.extend(before.stream_names(*tenant, None).map(|(_, id)| id)),
+            ShardSetOwner::Tenant(tenant) | ShardSetOwner::TenantPool(tenant) => {
+                ids.extend(before.stream_names(*tenant, None).map(|(_, id)| id))
+            }
             ShardSetOwner::Shared { .. } | ShardSetOwner::Pool | ShardSetOwner::Retired => {}
         }
     }
@@ -111,11 +113,21 @@ fn compare_shards(
     report: &mut Report,
 ) {
     let destinations = [destination_shards(change.before, old), destination_shards(change.after, new)];
-    if destinations[0] == destinations[1] || change.affects_topology() {
-        return compare_residency(change, [old.shard_set_shards, new.shard_set_shards], stream, report);
+    let mut residencies = [
+        Residency::of(change.before, old.shard_set_shards),
+        Residency::of(change.after, new.shard_set_shards),
+    ];
+    // Until the switch, only the current shards have the events.
+    if !change.affects_topology() {
+        for ((residency, catalog), shards) in
+            residencies.iter_mut().zip([change.before, change.after]).zip(destinations)
+        {
+            let current = std::mem::replace(residency, Residency::of(catalog, shards));
+            residency.storing = current.storing;
+        }
     }
-    compare_residency(change, destinations, stream, report);
-    if change.after.moves().get(new.id).is_some() {
+    compare_residency(change, residencies, stream, report);
+    if destinations[0] != destinations[1] && change.after.moves().get(new.id).is_some() {
         let effect = "move to other shards in the background, which takes disk space and traffic between regions for a \
                       second copy, and then pauses publishers briefly";
         report.add(Kind::ClientsStopped, stream, effect);

@@ -1,6 +1,6 @@
 //! Consequences for tenants: deletion, regions, the region lock and `--survive region`.
 
-use meridian_metadata::catalog::{Catalog, CommandOutcome, TenantRow};
+use meridian_metadata::catalog::{CommandOutcome, TenantRow};
 use meridian_wire::v1::consequence::Kind;
 
 use super::change::Change;
@@ -27,10 +27,18 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
             }
             continue;
         };
-        compare_pending_restriction(change, old, &tenant, report);
+        let [was_moving, is_moving] = [before, after].map(|catalog| catalog.tenant_move(old.id).is_some());
         // A first restriction that applies at once is that of a tenant without streams, so it erases nothing.
-        if old.shard_set_shards.is_some() {
-            compare_residency(change, [old.shard_set_shards, new.shard_set_shards], &tenant, report);
+        if old.shard_set_shards.is_some() || was_moving || is_moving {
+            compare_residency(
+                change,
+                [Residency::of_tenant(before, old), Residency::of_tenant(after, new)],
+                &tenant,
+                report,
+            );
+        }
+        if is_moving && !was_moving {
+            report_move(change, old, &tenant, report);
         }
         if old.regions_locked && !new.regions_locked {
             report.add(Kind::GuaranteeWeakened, &tenant, "no longer be locked against gaining regions");
@@ -39,34 +47,23 @@ pub(super) fn compare(change: Change<'_>, report: &mut Report) {
     }
 }
 
-fn compare_pending_restriction(change: Change<'_>, row: &TenantRow, tenant: &Object, report: &mut Report) {
-    let requested = |catalog: &Catalog| {
-        catalog.tenant_move(row.id).map(|pending| pending.regions.clone()).unwrap_or_default()
-    };
-    let (old, new) = (requested(change.before), requested(change.after));
-    if old == new || change.affects_topology() {
-        return;
+fn report_move(Change { before, .. }: Change<'_>, row: &TenantRow, tenant: &Object, report: &mut Report) {
+    let ended =
+        before.regions().filter(|region| region.origins().any(|origin| before.origin_has_ended(origin)));
+    let ended = region_names(before, ended.map(|region| region.id));
+    if !ended.is_empty() && row.shard_set_shards.is_none() {
+        let effect =
+            format!("leave any group state from before the restore or removal of {ended} in all regions");
+        report.add(Kind::GuaranteeWeakened, tenant, effect);
     }
-    if new.is_empty() {
-        if !Residency::of(change.after, row.shard_set_shards).is_restricted {
-            report.add(
-                Kind::DataLeavesRegion,
-                tenant,
-                "stay in all regions, because its pending restriction is cancelled",
-            );
-        }
-        return;
-    }
-    let excluded = change.after.event_storing_regions().filter(|region| !new.contains(&region.name));
-    let excluded = region_names(change.after, excluded.map(|region| region.id));
-    if !excluded.is_empty() {
-        let effect = format!(
-            "be erased in {excluded}, which cannot be added again; clients there stop, and their regional groups and queues end"
+    let removed =
+        region_names(before, before.regions().filter(|region| region.is_removed()).map(|region| region.id));
+    if !removed.is_empty() {
+        report.add(
+            Kind::DataErased,
+            tenant,
+            format!("lose the positions of any regional groups and queues of {removed}"),
         );
-        report.add(Kind::DataErased, tenant, effect);
-    }
-    if new.len() == 1 && !excluded.is_empty() {
-        report.add(Kind::GuaranteeWeakened, tenant, "be stored in only one region, and not survive its loss");
     }
     let effect = "move its streams and groups to other shards in the background, which takes disk space and traffic \
                   between regions for a second copy, and pauses clients briefly";

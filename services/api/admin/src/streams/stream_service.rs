@@ -29,7 +29,7 @@ const MAX_NODE_CONFIRMATION_WAIT: Duration = Duration::from_secs(5);
 const MAX_PAGE_SIZE: u32 = 1000;
 /// Maximum attempts of an unconditional stream update. It is retried if another update lands between its read and its
 /// write.
-const MAX_UPDATE_ATTEMPTS: u32 = 10;
+const MAX_UPDATE_ATTEMPTS: u32 = 100;
 
 /// Returns the deadline for other nodes' confirmations, given the call's timeout.
 fn node_confirmation_deadline(timeout_ms: u64) -> Instant {

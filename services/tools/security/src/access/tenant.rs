@@ -1,9 +1,11 @@
 //! Implements `meridian tenant`, which creates, lists, updates and deletes tenants.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use meridian_sdk::Admin;
+use meridian_sdk::residency::active_regions;
 use meridian_sdk::v1::Tenant;
 use meridian_terminal::change::{ChangeArgs, Confirm, REVIEW_TIMEOUT};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
@@ -19,6 +21,8 @@ use super::{ConnectionArgs, DeleteArgs, ListArgs, home_tenant, report_deletion, 
 const CONVERSION_REVIEW_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const UNERASABLE_STATE_NOTE: &str =
+    "all regions keep the group state from before a region's restore or removal";
 
 /// Tenant commands.
 #[derive(Debug, Subcommand)]
@@ -65,8 +69,7 @@ pub struct CreateTenantArgs {
 pub struct UpdateTenantArgs {
     #[command(flatten)]
     tenant: TenantArgs,
-    /// Store the tenant's data only in these regions. A region that is no longer listed erases its copy, and cannot be
-    /// added again.
+    /// Store the tenant's data only in these regions. A region that is no longer listed erases its copy.
     #[arg(long, value_name = "REGIONS", value_delimiter = ',', group = "change")]
     regions: Vec<RegionName>,
     /// Lift the restriction. Streams that have their own regions keep them.
@@ -82,7 +85,7 @@ pub struct UpdateTenantArgs {
     convert_streams: bool,
     #[command(flatten)]
     kafka_defaults: KafkaDefaultsArgs,
-    /// Wait until the removed regions have erased the tenant's group state and the streams that share its shards.
+    /// Wait until the new regions are in force, and the removed regions have erased the tenant's streams and group state.
     #[arg(long)]
     wait: bool,
 }
@@ -192,8 +195,14 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
         return Ok(CommandExitCode::Ok);
     }
     if args.wait {
-        wait_until_moved(&admin, name).await?;
+        let tenant = wait_until_moved(&admin, name, &args.regions).await?;
         regions::wait_until_copies_erased(|| admin.tenant_regions(name)).await?;
+        if tenant.has_unerasable_group_state {
+            let message = format!(
+                "the events of tenant {name} are erased in the excluded regions, but {UNERASABLE_STATE_NOTE}"
+            );
+            return Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message });
+        }
     }
     match regions::region_states(&admin.tenant_regions(name).await?) {
         states if states.is_empty() => eprintln!("tenant {name} is stored in all regions"),
@@ -202,17 +211,39 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
     Ok(CommandExitCode::Ok)
 }
 
-async fn wait_until_moved(admin: &Admin, name: &str) -> Result<(), CommandFailure> {
-    let mut reported = String::new();
-    let is_moving = |tenant: &Tenant| tenant.name == name && !tenant.move_progress.is_empty();
-    while let Some(tenant) = admin.list_tenants().await?.into_iter().find(is_moving) {
-        if tenant.move_progress != reported {
-            reported = tenant.move_progress;
-            eprintln!("waiting for tenant {name}: {reported}");
+/// Fails if the tenant ends up with other regions than `requested`, or if an erasure needs an operator.
+async fn wait_until_moved(
+    admin: &Admin,
+    name: &str,
+    requested: &[RegionName],
+) -> Result<Tenant, CommandFailure> {
+    let failure = |message| CommandFailure { exit_code: CommandExitCode::CheckFailed, message };
+    let requested = BTreeSet::from_iter(region_names_to_strings(requested));
+    let (mut reported, mut last_seen_at) = (String::new(), Instant::now());
+    loop {
+        let tenant = admin.list_tenants().await?.into_iter().find(|tenant| {
+            tenant.name == name && BTreeSet::from_iter(active_regions(&tenant.regions)) == requested
+        });
+        match tenant {
+            Some(tenant) if tenant.move_progress.is_empty() => return Ok(tenant),
+            Some(tenant) => {
+                if let Some(message) = regions::blocked_erasure_message(&tenant.regions) {
+                    return Err(failure(message));
+                }
+                if tenant.move_progress != reported {
+                    eprintln!("waiting for tenant {name}: {}", tenant.move_progress);
+                }
+                (reported, last_seen_at) = (tenant.move_progress, Instant::now());
+            }
+            None if last_seen_at.elapsed() < regions::CATALOG_LAG_TIMEOUT => {}
+            None => {
+                return Err(failure(format!(
+                    "the regions of tenant {name} were changed again; see `meridian tenant list`"
+                )));
+            }
         }
         tokio::time::sleep(MOVE_POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
@@ -222,6 +253,9 @@ fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
     }
     if !tenant.move_progress.is_empty() {
         row["move_progress"] = json!(tenant.move_progress);
+    }
+    if tenant.has_unerasable_group_state {
+        row["has_unerasable_group_state"] = true.into();
     }
     if tenant.regions_locked {
         row["regions_locked"] = true.into();
@@ -264,6 +298,9 @@ fn tenant_to_text(tenant: &Tenant) -> String {
     }
     if !tenant.move_progress.is_empty() {
         settings += &format!("\tMoving: {}", tenant.move_progress);
+    }
+    if tenant.has_unerasable_group_state {
+        settings += &format!("\tNote: {UNERASABLE_STATE_NOTE}");
     }
     if is_restricted || !settings.is_empty() { format!("{name}\t{regions}{settings}") } else { name.clone() }
 }

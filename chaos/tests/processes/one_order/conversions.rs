@@ -87,3 +87,35 @@ fn stream_and_tenant_are_converted_under_load() {
         assert_eq!(compare(&reader.snapshot(), &new_readers[0].snapshot()), Ok(()), "{}", reader.name);
     }
 }
+
+#[test]
+fn restores_keep_the_latest_values_of_a_converted_stream() {
+    let (cluster, backups) = (TestCluster::start(ClusterSetup::default()), tempfile::tempdir().unwrap());
+    let run = |line: &str| {
+        let args: Vec<_> = line.split(' ').chain(["--region", "us"]).collect();
+        String::from_utf8(cluster.run_cli(&args).assert_success().stdout).unwrap()
+    };
+    let publish = |region: &str, keys: &str, value: u32| {
+        let events: Vec<_> =
+            keys.chars().map(|key| format!(r#"{{"key":"{key}","value":{value}}}"#)).collect();
+        cluster.publish(region, STREAM, &events, &["--with-metadata"]);
+    };
+    cluster.create_stream(STREAM, 2);
+    publish("eu", "abcd", 1);
+    publish("us", "abc", 2);
+    publish("eu", "c", 3);
+    let location = backups.path().display();
+    for (number, kind) in ["home", "ordered", "home"].into_iter().enumerate() {
+        run(&format!("stream convert orders --to {kind} --home us --yes"));
+        publish("us", "b", 4);
+        run(&format!("backup create {location}"));
+        for mode in ["keep-offsets", "merge"] {
+            let name = format!("{mode}-{number}");
+            run(&format!("backup restore {location} --stream orders --as {name} --{mode}"));
+            let output = run(&format!("consume {name} --latest-by-key --until-latest"));
+            let mut values: Vec<_> = output.lines().collect();
+            values.sort_unstable();
+            assert_eq!(values, ["1", "2", "3", "4"], "{name}");
+        }
+    }
+}

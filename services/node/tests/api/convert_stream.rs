@@ -45,7 +45,11 @@ async fn dry_run_says_which_kafka_offsets_stay() {
         let preview = Box::pin(admin.dry_run(async |admin: Admin| convert(&admin, kind, "eu").await)).await;
         let text = format!("{:?}", preview.unwrap().unwrap().consequences);
         assert!(expected.iter().all(|part| text.contains(part)), "{text}");
-        assert_eq!(text.contains("new Kafka offsets"), before.is_none(), "{text}");
+        for warning in
+            ["new Kafka offsets", "from outside eu can receive all of those again", "expire unread"]
+        {
+            assert_eq!(text.contains(warning), before.is_none(), "{text}");
+        }
         assert_eq!(home_settings(&admin).await, before);
 
         assert_eq!(convert(&admin, kind, "eu").await, Ok(true));

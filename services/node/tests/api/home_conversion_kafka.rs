@@ -1,5 +1,6 @@
 //! Tests what Kafka clients see when an ordinary stream becomes a home stream.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
@@ -18,7 +19,7 @@ use kafka_protocol::messages::{
 use meridian_batch::set_transactional_flag;
 use meridian_wire::v1;
 
-use crate::home_conversion::{STREAM, convert, cursor, start};
+use crate::home_conversion::{STREAM, convert, convert_to, cursor, start};
 use crate::homes::{read, subscribe};
 use crate::kafka_client::{KafkaClient, to_topic_name};
 use crate::kafka_groups::join_group;
@@ -105,7 +106,7 @@ async fn home_keeps_its_offsets_and_prefixed_topics_stay_readable() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn groups_continue_at_their_next_event() {
+async fn groups_continue_at_their_first_unread_event() {
     simulate!();
     let (nodes, mut us, mut eu) = start_with_events().await;
     commit(&mut us, "home", STREAM, 2, OLD_EPOCH).await;
@@ -114,20 +115,26 @@ async fn groups_continue_at_their_next_event() {
     commit(&mut eu, "both", "us.orders", 1, NO_EPOCH).await;
     convert(&nodes[0], "us").await.unwrap();
     assert_eq!(committed(&mut us, "home", STREAM).await, 2);
-    assert_eq!(committed(&mut eu, "local", STREAM).await, 4);
+    assert_eq!(committed(&mut eu, "local", STREAM).await, 0, "it has not read the events of us");
     assert_eq!(committed(&mut eu, "both", STREAM).await, 1);
     assert_eq!(committed(&mut eu, "both", "eu.orders").await, 2);
     commit(&mut eu, "both", "us.orders", 3, NO_EPOCH).await;
     assert_eq!(committed(&mut eu, "both", STREAM).await, 5);
     // A delayed commit still refers to the lane of eu, and a new one to the whole stream.
-    for (epoch, expected) in [(OLD_EPOCH, 5), (NO_EPOCH, 2)] {
-        commit(&mut eu, "local", STREAM, 2, epoch).await;
+    for (epoch, expected) in [(OLD_EPOCH, 4), (NO_EPOCH, 1)] {
+        commit(&mut eu, "both", STREAM, 1, epoch).await;
+        assert_eq!(committed(&mut eu, "both", STREAM).await, expected);
+    }
+    for (start, expected) in [(2, 2), (3, 4)] {
+        let before = cursor(&nodes[1], start, 0).await;
+        let request = v1::TrimStreamRequest { stream: Some(stream_ref(STREAM)), before };
+        nodes[1].streams().trim_stream(request).await.unwrap();
         assert_eq!(committed(&mut eu, "local", STREAM).await, expected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn expired_events_of_another_region_reset_no_consumer() {
+async fn expired_events_of_another_region_are_counted_and_reset_no_consumer() {
     simulate!();
     let (nodes, mut us, mut eu) = start_with_events().await;
     nodes[0].publish_values(STREAM, 0, &["retained"]).await;
@@ -139,8 +146,11 @@ async fn expired_events_of_another_region_reset_no_consumer() {
         assert_eq!(us.fetch(STREAM, offset).await, Ok(vec![6]));
     }
     assert_eq!(us.fetch(STREAM, 2).await, Err(ResponseError::OffsetOutOfRange));
-    // Before the conversion, this offset was valid in eu.
-    assert_eq!(eu.fetch(STREAM, 2).await.unwrap()[0], 3);
+    assert_eq!(nodes[0].read_metric("meridian_expired_history_skips_total").await, 2);
+    // A group of eu can start at the first offset. The second was valid in eu before the conversion.
+    for offset in [0, 2] {
+        assert_eq!(eu.fetch(STREAM, offset).await.unwrap()[0], 3);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -189,4 +199,69 @@ async fn open_transaction_cancels_the_conversion_and_can_still_commit() {
     assert_eq!(read(&mut reader, 1).await, [["committed"]]);
     assert!(matches!(reader.next().await, Ok(v1::subscribe_response::Response::Skipped(_))), "the marker");
     assert_eq!(read(&mut reader, 1).await, [["new"]]);
+}
+
+/// Commits one transaction of two batches after another, until it has started one after `is_finished`. Returns the number
+/// of offsets that they take.
+async fn run_transactions(
+    node: &TestNode,
+    name: &'static str,
+    length_ms: u64,
+    is_finished: &Cell<bool>,
+) -> i64 {
+    let (mut kafka, name) = (KafkaClient::connect(node).await, TransactionalId(name.into()));
+    let init = InitProducerIdRequest::default()
+        .with_transactional_id(Some(name.clone()))
+        .with_transaction_timeout_ms(600_000);
+    let producer = kafka.call(4, init).await;
+    let (id, epoch) = (producer.producer_id, producer.producer_epoch);
+    let topic = AddPartitionsToTxnTopic::default().with_name(to_topic_name(STREAM)).with_partitions(vec![0]);
+    let add = AddPartitionsToTxnRequest::default()
+        .with_v3_and_below_transactional_id(name.clone())
+        .with_v3_and_below_producer_id(id)
+        .with_v3_and_below_producer_epoch(epoch)
+        .with_v3_and_below_topics(vec![topic]);
+    let end =
+        EndTxnRequest::default().with_transactional_id(name).with_producer_id(id).with_producer_epoch(epoch);
+    let (mut count, mut is_last) = (0, false);
+    while !is_last {
+        let topics = kafka.call(3, add.clone()).await.results_by_topic_v3_and_below;
+        if let Some(error) =
+            ResponseError::try_from_code(topics[0].results_by_partition[0].partition_error_code)
+        {
+            let retried = [ResponseError::ConcurrentTransactions, ResponseError::CoordinatorLoadInProgress];
+            assert!(retried.contains(&error), "{error:?}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            continue;
+        }
+        is_last = is_finished.get();
+        for (sequence, delay_ms) in [(2 * count, 0), (2 * count + 1, length_ms)] {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+            let batch = set_transactional_flag(batch_of(&["event"], Some((id.0, epoch, sequence))));
+            kafka.produce(STREAM, batch, 30_000).await.unwrap();
+        }
+        assert_eq!(kafka.call(3, end.clone().with_committed(true)).await.error_code, 0);
+        count += 1;
+    }
+    3 * i64::from(count)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn overlapping_transactions_continue_through_a_conversion() {
+    simulate!();
+    let (nodes, is_finished) = (start(&["us", "eu", "ap"]).await, Cell::new(false));
+    let change = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        convert_to(&nodes[0], v1::StreamKind::Ordered, "us").await.unwrap();
+        is_finished.set(true);
+    };
+    let (us, eu, ()) = tokio::join!(
+        Box::pin(run_transactions(&nodes[0], "us", 300, &is_finished)),
+        Box::pin(run_transactions(&nodes[1], "eu", 1700, &is_finished)),
+        Box::pin(change)
+    );
+    wait_until("all transactions are ordered", async || {
+        KafkaClient::connect(&nodes[2]).await.offset_at(STREAM, LATEST).await == us + eu
+    })
+    .await;
 }

@@ -25,7 +25,7 @@ pub struct KafkaClients<'a> {
     home: &'static str,
     /// The numbers of the events that Kafka producers have stored.
     acknowledged: RefCell<Vec<usize>>,
-    /// The number of the event at which each region's group must continue.
+    /// The number of the first event of each region that its group has not read.
     next_events: RefCell<BTreeMap<&'static str, usize>>,
     /// The events that the consumer in the first home has received.
     received: RefCell<Events>,
@@ -210,7 +210,9 @@ impl<'a> KafkaClients<'a> {
                 result => break result,
             }
         };
-        let expected = events.iter().find(|(_, number)| *number == next_event).map(|(offset, _)| offset);
+        // The home's events come first, and no other region's group has read them.
+        let first_unread = events.iter().find(|(_, number)| region != self.home || *number == next_event);
+        let expected = first_unread.map(|(offset, _)| offset);
         if committed.as_ref().ok() != expected {
             let detail = format!("Kafka group {group} continues at {committed:?} instead of {expected:?}");
             self.report(Invariant::ConversionsAreTransparent, detail);

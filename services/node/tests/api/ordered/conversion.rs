@@ -202,3 +202,24 @@ async fn forced_move_at_any_point_of_a_conversion_changes_no_offset() {
     let event_count: usize = history.values().map(Vec::len).sum();
     assert_eq!(read(&mut subscribe(&nodes[1], from_earliest()).await, event_count).await, history);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_partition_keeps_its_hole_through_repeated_conversions() {
+    simulate!();
+    let nodes = start_home_stream().await;
+    let mut reader = subscribe(&nodes[1], from_earliest()).await;
+    nodes[0].publish_values(STREAM, 0, &["before"]).await;
+    read(&mut reader, 1).await;
+    move_home(&nodes, "eu", true).await;
+    for _ in 0..2 {
+        convert(&nodes, StreamKind::Ordered).await;
+        nodes[1].publish_values(STREAM, 1, &["busy"]).await;
+        convert(&nodes, StreamKind::Home).await;
+    }
+    nodes[1].publish_values(STREAM, 0, &["after"]).await;
+    let events = read(&mut reader, 3).await;
+    let offsets = Vec::from_iter(events.values().flatten().map(|(offset, _)| *offset));
+    assert_eq!(offsets, [HOLE_LENGTH + 1, HOLE_LENGTH, HOLE_LENGTH + 1]);
+    // This consumer had read past the cut.
+    assert_eq!(KafkaClient::connect(&nodes[1]).await.fetch(STREAM, 3).await, Ok(vec![HOLE_LENGTH + 1]));
+}

@@ -91,15 +91,49 @@ fn cut_of_a_cancelled_conversion_does_not_end_the_next_one() {
 }
 
 #[test]
-fn compacted_stream_is_converted_only_if_one_region_wrote_it() {
-    for (eu_end, is_converted) in [(0, true), (1, false)] {
-        let mut catalog = with_ordinary_stream(true);
-        begin(&mut catalog, EU).unwrap();
-        assert!(end(&mut catalog, 1, eu_end, ""));
-        let last = catalog.homes().last_conversion(STREAM).unwrap();
-        assert_eq!(catalog.homes().get(STREAM).is_some(), is_converted);
-        assert_eq!((last.is_pending, last.failure.contains("compacted")), (false, !is_converted));
-    }
+fn conversion_suspends_purges_until_all_nodes_have_compacted_across_regions() {
+    let mut catalog = with_ordinary_stream(true);
+    let purge = |catalog: &mut Catalog| {
+        let (precondition, compact_before) = (horizon_precondition(catalog, STREAM), cursor(4, 1));
+        let advance =
+            v1::CatalogHorizonAdvance { precondition, compact_before, purges: true, ..Default::default() };
+        apply(catalog, CatalogChange::AdvanceHorizons(v1::CatalogAdvanceHorizons { streams: vec![advance] }))
+            .unwrap();
+    };
+    let generations = |catalog: &Catalog| {
+        let horizon = catalog.compaction_horizon(STREAM).unwrap();
+        (horizon.generation, horizon.purge_generation, horizon.min_purge_generation)
+    };
+    purge(&mut catalog);
+    purge(&mut catalog);
+    assert_eq!(generations(&catalog), (2, 1, 0));
+    begin(&mut catalog, EU).unwrap();
+    assert!(end(&mut catalog, 1, 1, "") && catalog.homes().get(STREAM).is_some());
+    assert_eq!(generations(&Catalog::from_bytes(&catalog.to_bytes()).unwrap()), (3, 1, 3));
+    purge(&mut catalog);
+    assert_eq!(generations(&catalog), (4, 3, 3));
+}
+
+#[test]
+fn restored_ordered_stream_keeps_its_leader_epoch_and_regional_history() {
+    let mut catalog = with_ordered_stream();
+    let segment =
+        |origin: Origin, end| v1::SavedSegment { origin: Some(origin.into()), term: 2, ends: vec![end] };
+    let saved = v1::SavedOrder {
+        term: 5,
+        regional_segments: vec![segment(EU, 9), segment(US, 2)],
+        ..Default::default()
+    };
+    let order = v1::CatalogRestoredOrder { saved: Some(saved), ends: cursor(3, 1), ..Default::default() };
+    let row = catalog.stream(STREAM).unwrap().clone();
+    crate::catalog::restored_homes::install_order(&mut catalog, &row, &order, meridian_types::Timestamp(1))
+        .unwrap();
+    assert_eq!(catalog.homes().former_home(STREAM).unwrap().term, 5);
+    begin(&mut catalog, US).unwrap();
+    assert!(end(&mut catalog, 1, 2, ""));
+    assert_eq!(catalog.homes().get(STREAM).unwrap().term, 6);
+    let history = catalog.homes().regional_history(STREAM).unwrap();
+    assert_eq!([US, EU].map(|origin| history.regional_end(Partition(0), origin).0), [2, 1]);
 }
 
 #[test]

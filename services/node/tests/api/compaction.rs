@@ -18,6 +18,7 @@ use crate::late_events::{STREAM, wait_for_segment};
 use crate::link_controls::{pause, resume};
 use crate::mirror_retention::enable_fast_retention;
 use crate::residency::{is_on_disk, paths_under};
+use crate::stream_moves::move_to_shards;
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, values_by_partition};
 use crate::support::*;
 use crate::survival::survive;
@@ -552,4 +553,18 @@ async fn first_rust_client_gets_a_batch_or_a_gap_for_every_offset() {
         }
     }
     assert_eq!(offsets, [Err(0), Ok(1), Err(2), Ok(3), Err(4)]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_move_keeps_the_holes_and_compaction_continues() {
+    simulate!();
+    let node = TestNode::start_with(enable_fast_retention).await;
+    let table = table(&node);
+    table.create(compacted()).await;
+    table.write("a0, a1 b1, c1, a2, c").await;
+    table.wait_for("2:b1 4:a2").await;
+    move_to_shards(&node, STREAM, 2).await;
+    assert_eq!(table.read().await, "2:b1 4:a2");
+    table.write("b2").await;
+    table.wait_for("4:a2 6:b2").await;
 }

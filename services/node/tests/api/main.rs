@@ -67,6 +67,7 @@ mod services;
 mod shard_sets;
 mod stalled_disk;
 mod stats;
+mod stream_moves;
 mod stream_restore;
 mod streams;
 mod subscribe;

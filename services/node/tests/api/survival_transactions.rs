@@ -16,6 +16,7 @@ use meridian_wire::v1;
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::link_controls::{pause, resume};
+use crate::stream_moves::{move_to_shards, set_regions, wait_for_obstacle, wait_until_moved};
 use crate::support::*;
 use crate::survival::survive;
 use crate::transaction_cuts::{read_natively, read_with_kafka, subscribe};
@@ -389,4 +390,40 @@ async fn delayed_request_from_another_region_does_not_end_the_next_transaction()
     set_survival(eu, None).await.unwrap();
     assert_eq!(stable_offset(us).await, 2);
     Box::pin(assert_committed(&nodes, &[1, 2])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_move_carries_open_transactions() {
+    simulate!();
+    let nodes = start(false).await;
+    let us = &nodes[0];
+    let (mut kept, mut aborted) = (Producer::init(us, "kept").await, Producer::init(us, "aborted").await);
+    for (first, shards, is_in_domain) in [(1, 2, false), (4, 0, true)] {
+        if is_in_domain {
+            make_home(us).await;
+        }
+        kept.send(first).await;
+        aborted.send(first + 1).await;
+        move_to_shards(us, STREAM, shards).await;
+        kept.commit(first + 2).await;
+        aborted.end(false).await.unwrap();
+    }
+    assert_committed(&nodes, &[1, 3, 4, 6]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_move_waits_for_the_transactions_of_an_excluded_region() {
+    simulate!();
+    let nodes = Box::pin(TestNode::start_regions(&["us", "eu"], add_kafka_listener)).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    us.create_stream(STREAM, 1).await;
+    let (mut writer, idle) = (Producer::init(us, "writer").await, Producer::init(us, "idle").await);
+    writer.send(1).await;
+    idle.add(STREAM).await.unwrap();
+    set_regions(eu, STREAM, &["eu"]).await;
+    wait_for_obstacle(eu, STREAM, "transaction is open in region us").await;
+    writer.end(true).await.unwrap();
+    wait_until_moved(eu, STREAM).await;
+    idle.end(true).await.unwrap();
+    assert_eq!(read_natively(&mut subscribe(eu, STREAM).await, "1").await, [1]);
 }

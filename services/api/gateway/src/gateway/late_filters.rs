@@ -449,8 +449,11 @@ impl FilterScan {
         let Some(shard) = self.reads.shard_of(lane).filter(|_| is_visible) else { return Ok(Vec::new()) };
         let segment = writing_segment(&self.home, &span);
         let writing_span = self.home.spans(lane.partition).find(|other| other.segment_index == segment);
+        // The keys name no origin, so those of an adopted lane have its stored partition.
+        let stored = self.reads.catalog().state().active_generation(lane.stream).stored_lane(lane);
+        let key_lane = if stored.origin == lane.origin { lane } else { stored };
         let query = StateRowQuery {
-            key_prefix: retry_rows_prefix(lane, writing_span.unwrap_or(span).lane_start),
+            key_prefix: retry_rows_prefix(key_lane, writing_span.unwrap_or(span).lane_start),
             after_key: None,
             max_rows_per_shard: MAX_RETRY_ROWS_PER_SPAN,
         };

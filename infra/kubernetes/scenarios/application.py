@@ -64,13 +64,16 @@ def application_resources(namespace: Namespace) -> None:
     shop.patch(SCHEMA, "orders-value", {"text": '"int"'})
     shop.wait_not_ready(SCHEMA, "orders-value", "IncompatibleSchema")
 
-    bank.create(STREAM, "restricted", {"partitions": 1, "regions": [region.name]})
+    bank.create(STREAM, "restricted", {"partitions": 1})
     bank.wait_ready(STREAM, "restricted")
+    bank.patch(STREAM, "restricted", {"regions": [region.name]})
+    consequences = bank.wait_ready(STREAM, "restricted")["status"]["consequences"]
+    check("move to other shards" in consequences[0], f"the status has the consequences {consequences}")
     bank.patch(STREAM, "restricted", {"regions": None})
     bank.wait_not_ready(STREAM, "restricted", "RegionsOmitted")
     bank.patch(STREAM, "restricted", {"regions": ["*"]})
     consequences = bank.wait_ready(STREAM, "restricted")["status"]["consequences"]
-    check("no longer be restricted" in consequences[0], f"the status has the consequences {consequences}")
+    check("no longer be restricted" in str(consequences), f"the status has the consequences {consequences}")
 
     bank.create(STREAM, "theirs", {"tenant": tenant})
     bank.wait_not_ready(STREAM, "theirs", "TenantNotAllowed")

@@ -62,6 +62,10 @@ resource "meridian_api_key" "it" {
 	}
 	expect(terraform("", `priority = "high"`, true, "plan"), "move to other shards", "1 to change, 0 to destroy")
 	expect(terraform(`regions = ["us"]`, "", true, "plan"), "tenant dry will be erased in eu, ap")
+	// The same plan could still delete the stream that is in the way.
+	terraform("", "min_regions = 2", true, "apply", "-auto-approve")
+	expect(terraform(`regions = ["us"]`, "min_regions = 2", true, "plan"), "lower min_regions", "The apply will fail, unless")
+	terraform("", "min_regions = 0", true, "apply", "-auto-approve")
 
 	const ordered = "order = \"global\"\n"
 	expect(terraform("", ordered, true, "plan"), "keep the Kafka offsets of us", "1 to change, 0 to destroy")

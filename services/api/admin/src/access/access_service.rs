@@ -213,7 +213,8 @@ impl AccessApi {
             && catalog.tenant_move(tenant).is_none()
             && catalog.tenant_needs_move(tenant, &regions)
         {
-            let is_first = catalog.tenant(tenant).is_some_and(|row| row.shard_set_shards.is_none());
+            let is_first = catalog.stream_count(tenant) > 0
+                && catalog.tenant(tenant).is_some_and(|row| row.shard_set_shards.is_none());
             let message = format!(
                 "cannot change the regions of tenant {}: {}. To move it, run `meridian tenant update --regions` of \
                  release 0.4.0 or later, or set `move_streams`",

@@ -269,6 +269,11 @@ pub trait Caller: Clone + Send + Sync + 'static {
         std::future::ready(Ok(v1::StoredKafkaMembership::default()))
     }
 
+    /// Returns how long ago an ordinary stream was converted, if it was.
+    fn time_since_conversion(&self, _stream: &StreamView) -> Option<Duration> {
+        None
+    }
+
     /// Returns the current term of the tenant's failover domain, if it has one. Every request calls this method.
     fn domain_term(&self) -> Option<u64> {
         None

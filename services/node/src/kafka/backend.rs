@@ -454,6 +454,11 @@ impl Caller for AuthenticatedNodeBackend {
         Box::pin(self.session.read_or_replace_membership(group, request)).await
     }
 
+    fn time_since_conversion(&self, stream: &StreamView) -> Option<Duration> {
+        let converted_at = stream.regional_history.as_ref()?.segments.first()?.ended_at;
+        Some(Duration::from_millis(self.backend.0.0.reads.clock().now().0.saturating_sub(converted_at.0)))
+    }
+
     fn domain_term(&self) -> Option<u64> {
         self.domain().map(|domain| domain.term)
     }

@@ -8,6 +8,8 @@ mod lists;
 #[cfg(test)]
 mod tests;
 
+use std::time::Duration;
+
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::add_partitions_to_txn_response::{
@@ -30,6 +32,9 @@ use crate::{Caller, error_codes, group_ids};
 /// The group name used to find the coordinator for transactions. The node that coordinates this name also coordinates
 /// the tenant's transactions, so directing clients to that node saves a hop.
 pub(crate) const TRANSACTION_COORDINATOR_GROUP: &str = "transactions";
+/// How long producers outside a converted stream's home retry before they are rejected. An ordinary stream is briefly a
+/// home stream on its way to an ordered stream or into a failover domain, both of which accept their transactions.
+const CONVERSION_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// The first version of InitProducerId whose clients understand PRODUCER_FENCED. `FIRST_TXN_VERSION_WITH_FENCED_ERROR` is the equivalent
 /// for the other transaction requests.
 const FIRST_INIT_VERSION_WITH_FENCED_ERROR: i16 = 4;
@@ -205,9 +210,13 @@ async fn resolve_requested_lanes<C: Caller>(
                 && !topic.stream().is_ordered()
                 && caller.domain_term().is_none() =>
         {
-            tracing::warn!(stream = %topic.stream().name, "rejected a Kafka transaction: it can write to a home stream only in the \
-             stream's home region; connect the producer to that region, or use `meridian stream move`");
-            Err(ResponseError::PolicyViolation)
+            if caller.time_since_conversion(topic.stream()).is_some_and(|age| age < CONVERSION_GRACE_PERIOD) {
+                Err(ResponseError::CoordinatorLoadInProgress)
+            } else {
+                tracing::warn!(stream = %topic.stream().name, "rejected a Kafka transaction: it can write to a home stream only in the \
+                 stream's home region; connect the producer to that region, or use `meridian stream move`");
+                Err(ResponseError::PolicyViolation)
+            }
         }
         Ok(topic) => Ok(topic),
     };

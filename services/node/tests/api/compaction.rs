@@ -206,6 +206,54 @@ async fn stream_of_an_earlier_feature_level_must_opt_in() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn converted_stream_never_delivers_a_value_after_its_successor() {
+    simulate!();
+    let nodes = TestNode::start_regions(&["us", "eu", "ap"], |config| {
+        enable_fast_retention(config);
+        add_kafka_listener(config);
+    })
+    .await;
+    let (us, eu) = (table(&nodes[0]), table(&nodes[1]));
+    us.create(v1::StreamSettings { log_compaction: Some(false), ..compacted() }).await;
+    for (table, batches) in [(&us, "c1"), (&eu, "a1 c2 b1 d1, a2"), (&us, "a3, b")] {
+        table.write(batches).await;
+        // The next events get a later time.
+        sleep(Duration::from_millis(5)).await;
+    }
+    for kind in [v1::StreamKind::Home, v1::StreamKind::Ordered] {
+        Box::pin(us.client().admin().convert_stream(STREAM, kind, "us")).await.unwrap();
+        assert_eq!(us.read().await, "0:c1 1:a3 2:b 1:c2 3:d1", "{kind:?}");
+        // Offset 7 is the marker that ends a hole.
+        assert_eq!(
+            KafkaClient::connect(&nodes[1]).await.fetch(STREAM, 3).await,
+            Ok(vec![4, 6, 7]),
+            "{kind:?}"
+        );
+    }
+    us.update(v1::StreamSettings { log_compaction: Some(true), ..compacted() }).await;
+    for node in &nodes {
+        table(node).wait_for("1:a3 1:c2 3:d1").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_tombstone_deletes_another_regions_value_after_a_conversion() {
+    simulate!();
+    let nodes = TestNode::start_regions(&["us", "eu"], enable_fast_retention).await;
+    let (us, eu) = (table(&nodes[0]), table(&nodes[1]));
+    us.create(compacted()).await;
+    eu.write("a1 b1").await;
+    us.wait_for("0:a1 1:b1").await;
+    us.write("a").await;
+    sleep(COMPACTION_TIME).await;
+    Box::pin(us.client().admin().convert_stream(STREAM, v1::StreamKind::Home, "us")).await.unwrap();
+    us.wait_for("1:b1").await;
+    // Without the policy, reads hide nothing.
+    us.update(not_compacted()).await;
+    eu.wait_for("1:b1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn region_that_is_away_pauses_compaction() {
     simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], enable_fast_retention).await;

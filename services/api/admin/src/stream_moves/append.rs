@@ -1,12 +1,14 @@
 //! Extends the copies in the target shards that this node leads.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use futures::future::try_join_all;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use meridian_mirror::split_frames;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_shard::{ShardHandle, gap_frame};
-use meridian_storage::Frame;
-use meridian_types::{Hlc, Lane, NodeId, Offset};
+use meridian_storage::{Frame, StateRow};
+use meridian_types::{Hlc, Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::copy_step::Action;
 use meridian_wire::{ApiError, v1};
 
@@ -14,83 +16,145 @@ use super::layout::{LaneRoute, MoveLayout, blocked, parse_shard};
 use super::local_reads::read_from;
 use super::rules::{Availability, next_available};
 use super::step_io::{
-    MAX_CONCURRENT_LANES, StepBudget, check_switch, local_leader, rows_from_wire, store_rows,
-    wait_until_applied,
+    StepBudget, lane_concurrency, local_leader, rows_from_wire, store_rows, wait_until_applied,
 };
+use super::tier_fill::fill_from_buckets;
 use crate::admin::Admin;
-use crate::operate::tier_drain::check_move_keeps_tiered_events;
 
-/// Unless the result is partial, it has a seq for each of the work's shards that covers the copy.
+/// Returns each lane's range with its progress. Unless the result is partial, it also has a seq for each of the work's
+/// shards that covers the copy.
 pub(super) async fn append(
     admin: &Admin,
     layout: &MoveLayout,
     work: &v1::CopyWork,
     includes_state: bool,
 ) -> Result<v1::CopyResult, ApiError> {
-    let (budget, mut copiers) = (StepBudget::new(work.max_bytes), Vec::new());
+    let mut ranges = Vec::new();
     for range in &work.lanes {
-        let route = layout.route(range)?;
+        ranges.push((layout.route(range)?, range.clone()));
+    }
+    if work.refreshes_ends {
+        refresh_ends(admin, layout, &mut ranges).boxed().await?;
+    }
+    ranges.retain(|(_, range)| range.end > 0);
+    let (budget, mut copiers) = (StepBudget::new(work.max_bytes), Vec::new());
+    for (route, range) in &ranges {
         copiers.push(LaneCopier {
             admin,
             layout,
             range,
-            route,
+            route: *route,
             leader: local_leader(admin, route.target_shard)?,
         });
     }
-    let copy_events = |index: usize| copiers[index].copy_events(&budget).boxed();
-    let finished: Vec<bool> = futures::stream::iter(0..copiers.len())
-        .map(copy_events)
-        .buffer_unordered(MAX_CONCURRENT_LANES)
+    let copy = |index: usize| copiers[index].copy(&budget).boxed();
+    let lanes: Vec<v1::CopyLane> = futures::stream::iter(0..copiers.len())
+        .map(copy)
+        .buffer_unordered(lane_concurrency(layout))
         .try_collect()
         .await?;
-    let mut result = v1::CopyResult { is_partial: finished.contains(&false), ..Default::default() };
-    if result.is_partial {
+    let is_partial = lanes.iter().any(|range| range.from < range.end);
+    let mut result = v1::CopyResult { is_partial, lanes, ..Default::default() };
+    if is_partial {
         return Ok(result);
     }
-    if includes_state {
-        let copy_state = |index: usize| copiers[index].copy_state().boxed();
+    if includes_state && layout.catalog.homes().get(layout.row.id).is_some_and(|home| home.term > 1) {
+        let copy_rows = |index: usize| copiers[index].copy_retry_rows().boxed();
         futures::stream::iter(0..copiers.len())
-            .map(copy_state)
-            .buffer_unordered(MAX_CONCURRENT_LANES)
+            .map(copy_rows)
+            .buffer_unordered(lane_concurrency(layout))
             .try_collect::<()>()
             .await?;
     }
+    let (mut totals, mut writes) = (RowsByShard::new(), Vec::new());
     if layout.switch_revision.is_some() {
-        // Pages from differently compacted replicas can have a transaction's batches without its marker.
-        let closed: Vec<LaneRoute> = copiers
-            .iter()
-            .filter(|copier| !copier.range.has_open_transaction)
-            .map(|copier| copier.route)
-            .collect();
-        if let Some(lane) = find_open_transaction(admin, closed).await? {
-            result.mismatch = format!("the copy of lane {lane} lacks the outcome of a transaction");
+        match final_totals(admin, ranges.clone()).await? {
+            Ok(rows) => totals = rows,
+            Err(lane) => {
+                result.mismatch = format!("the copy of lane {lane} lacks the outcome of a transaction")
+            }
         }
     }
-    for shard in &work.shards {
-        let leader = local_leader(admin, parse_shard(shard)?)?;
-        store_rows(&leader, layout.row.tenant, &rows_from_wire(&shard.rows)).await?;
-        // The index can show a frame before the applied seq does.
-        let seq =
-            leader.appended_seq().await.ok_or_else(|| blocked(format!("shard {} has stopped", leader.id)))?;
-        result.shards.push(v1::CopyShard { shard: shard.shard, seq: seq.0, rows: Vec::new() });
+    for report in &work.shards {
+        let (shard, mut rows) = (parse_shard(report)?, rows_from_wire(&report.rows));
+        rows.extend(totals.remove(&shard).unwrap_or_default());
+        writes.push(finish_shard(admin, layout, shard, rows));
     }
+    result.shards = try_join_all(writes).await?;
     Ok(result)
 }
 
-async fn find_open_transaction(admin: &Admin, routes: Vec<LaneRoute>) -> Result<Option<Lane>, ApiError> {
+type RowsByShard = BTreeMap<ShardId, Vec<StateRow>>;
+
+/// Fences the sources of the lanes that this region keeps writing, and extends their ranges to the fences.
+async fn refresh_ends(
+    admin: &Admin,
+    layout: &MoveLayout,
+    ranges: &mut [(LaneRoute, v1::CopyLane)],
+) -> Result<(), ApiError> {
+    let nodes: BTreeSet<u32> = ranges
+        .iter()
+        .filter(|(route, _)| route.keeps_writer())
+        .filter_map(|(_, range)| range.nodes.first().copied())
+        .collect();
+    let (mut surveys, mut sources) = (Vec::new(), BTreeMap::new());
+    for &node in &nodes {
+        surveys.push(read_from(admin, layout, NodeId(node), layout.step(Action::Survey(true), false)));
+    }
+    let results = try_join_all(surveys).await?;
+    for (node, result) in nodes.into_iter().zip(results) {
+        for source in result.lanes {
+            sources.insert((Some(node), layout.route(&source)?.lane), source);
+        }
+    }
+    for (route, range) in ranges.iter_mut().filter(|(route, _)| route.keeps_writer()) {
+        match sources.remove(&(range.nodes.first().copied(), route.lane)) {
+            Some(source) => {
+                *range =
+                    v1::CopyLane { nodes: range.nodes.clone(), producers: range.producers.take(), ..source }
+            }
+            None if range.end == 0 => {}
+            None => return Err(blocked(format!("the leader of shard {} has changed", route.source_shard))),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the rows with the billed bytes of finished copies, or else a lane in which a transaction is open that its source
+/// has ended. Pages from differently compacted replicas can have a transaction's batches without its marker.
+async fn final_totals(
+    admin: &Admin,
+    ranges: Vec<(LaneRoute, v1::CopyLane)>,
+) -> Result<Result<RowsByShard, Lane>, ApiError> {
     let reader = admin.shard_host().reader().stored();
     run_blocking(move || {
-        for LaneRoute { lane, target, .. } in routes {
+        let mut rows = RowsByShard::new();
+        for (LaneRoute { lane, target, target_shard, .. }, source) in ranges {
             if let Some(state) = reader.lane_state(target)?
-                && reader.last_stable_offset(target, &state)? < state.end_offset
+                && reader.last_stable_offset(target, &state)?.0 < source.stable_offset
             {
-                return Ok(Some(lane));
+                return Ok(Err(lane));
             }
+            rows.entry(target_shard)
+                .or_default()
+                .extend(reader.copied_totals_row(target, source.published_bytes)?);
         }
-        Ok(None)
+        Ok(Ok(rows))
     })
     .await
+}
+
+async fn finish_shard(
+    admin: &Admin,
+    layout: &MoveLayout,
+    shard: ShardId,
+    rows: Vec<StateRow>,
+) -> Result<v1::CopyShard, ApiError> {
+    let leader = local_leader(admin, shard)?;
+    store_rows(&leader, layout, &rows).await?;
+    // The index can show a frame before the applied seq does.
+    let seq = leader.appended_seq().await.ok_or_else(|| blocked(format!("shard {shard} has stopped")))?;
+    Ok(v1::CopyShard { shard: Some(shard.into()), seq: seq.0, rows: Vec::new() })
 }
 
 struct LaneCopier<'a> {
@@ -108,8 +172,26 @@ struct SourcePage {
 }
 
 impl LaneCopier<'_> {
-    /// Returns whether the copy has reached the end of the range.
-    async fn copy_events(&self, budget: &StepBudget) -> Result<bool, ApiError> {
+    /// Returns the range, whose `from` is the offset up to which the events and their producers are copied.
+    async fn copy(&self, budget: &StepBudget) -> Result<v1::CopyLane, ApiError> {
+        let mut producers = self.range.producers.clone().unwrap_or_default();
+        let end = self.copy_events(&mut producers, budget).await?;
+        while end >= self.range.end && producers.copied_end < self.range.end && !budget.is_spent() {
+            self.copy_page_of_producers(&mut producers).await?;
+        }
+        Ok(v1::CopyLane {
+            from: end.min(producers.copied_end),
+            producers: Some(producers),
+            ..self.range.clone()
+        })
+    }
+
+    /// Returns the end of the copy.
+    async fn copy_events(
+        &self,
+        producers: &mut v1::CopyProducers,
+        budget: &StepBudget,
+    ) -> Result<u64, ApiError> {
         let (reader, LaneRoute { lane, target, target_shard, .. }) =
             (self.admin.shard_host().reader().stored(), self.route);
         let mut end =
@@ -118,8 +200,22 @@ impl LaneCopier<'_> {
             blocked(format!("shard {target_shard} rejected the copy of lane {lane}: {problem}"))
         };
         while end < self.range.end && !budget.is_spent() {
-            self.admin.gateway().check_disk_space(target_shard)?;
+            self.admin.gateway().check_disk_space(target_shard).map_err(|_| {
+                rejected("its disks are full; free some space, or cancel the move".to_owned())
+            })?;
             let frames = self.next_frames(end).await?;
+            let mut frames = fill_from_buckets(self.admin, self.layout, self.range, frames).boxed().await?;
+            frames.retain(|frame| frame.header.previous_end().0 < self.range.end);
+            // An unbroken run of whole batches rebuilds the state of its producers. Buckets do not flag compacted ones.
+            let compacted_before = self.admin.reads().compacted_before(lane);
+            for Frame { header, .. } in
+                frames.iter().filter(|frame| frame.header.base_offset >= compacted_before)
+            {
+                if header.base_offset.0 == producers.copied_end && !header.is_gap() && !header.is_compacted()
+                {
+                    producers.copied_end = header.next_offset().0;
+                }
+            }
             budget.spend(frames.iter().map(Frame::encoded_len).sum());
             end = frames.last().map_or(end, |last| last.header.next_offset().0);
             let reply =
@@ -128,7 +224,7 @@ impl LaneCopier<'_> {
             let ack = result.map_err(|rejection| rejected(rejection.to_string()))?;
             wait_until_applied(&self.leader, ack.seq).await?;
         }
-        Ok(end >= self.range.end)
+        Ok(end)
     }
 
     fn first_source(&self) -> Result<NodeId, ApiError> {
@@ -175,42 +271,45 @@ impl LaneCopier<'_> {
             frames.retain(|frame| frame.header.previous_end().0 < deleted_end);
         }
         if from < offset {
-            // Every gap passes this check before it is written, so the other offsets count as copied.
-            let others = [Offset::ZERO..Offset(from), Offset(offset)..Offset(u64::MAX)];
-            check_move_keeps_tiered_events(&self.admin.catalog().state(), lane, &others).map_err(blocked)?;
+            // A lagging mirror may still receive the offsets, and keep them for longer than their origin.
+            if !self.layout.catalog.shard_has_ended(self.route.source_shard)
+                && regions.iter().any(|region| region.first_frame.is_none() && region.lane_end < offset)
+            {
+                return Err(blocked(format!(
+                    "a region has not mirrored lane {lane} yet; check `meridian lag`"
+                )));
+            }
             let hlc = frames.first().map_or(last_hlc, |next| next.header.event_hlc());
             frames.insert(0, gap_frame(self.layout.row.tenant, lane, Offset(from)..Offset(offset), hlc));
         }
         Ok(frames)
     }
 
-    /// Copies what the frames do not rebuild: the producers of deleted batches, the retry rows and the billing baseline.
-    async fn copy_state(&self) -> Result<(), ApiError> {
-        let (tenant, mut actions) = (self.layout.row.tenant, Vec::new());
-        if self.range.from < self.range.end {
-            actions.push(Action::ReadProducers(self.range.clone()));
+    /// Copies a page of rows, and returns the result with the next page.
+    async fn copy_rows(&self, action: Action, page: &[u8]) -> Result<v1::CopyResult, ApiError> {
+        let step = v1::CopyStep { page: page.to_vec().into(), ..self.layout.step(action, true) };
+        let result = read_from(self.admin, self.layout, self.first_source()?, step).await?;
+        store_rows(&self.leader, self.layout, &rows_from_wire(&result.rows)).await?;
+        Ok(result)
+    }
+
+    async fn copy_page_of_producers(&self, producers: &mut v1::CopyProducers) -> Result<(), ApiError> {
+        if producers.page.is_empty() {
+            producers.scan_end = self.range.end;
         }
-        if self.layout.catalog.homes().get(self.route.lane.stream).is_some_and(|home| home.term > 1) {
-            actions.push(Action::ReadRetryRows(self.range.clone()));
+        let range = v1::CopyLane { lane: self.range.lane, from: producers.copied_end, ..Default::default() };
+        producers.page = self.copy_rows(Action::ReadProducers(range), &producers.page).await?.next_page;
+        if producers.page.is_empty() {
+            producers.copied_end = producers.scan_end;
         }
-        for action in actions {
-            let mut step = self.layout.step(action, true);
-            loop {
-                let result = read_from(self.admin, self.layout, self.first_source()?, step.clone()).await?;
-                store_rows(&self.leader, tenant, &rows_from_wire(&result.rows)).await?;
-                step.page = result.next_page;
-                if step.page.is_empty() {
-                    break;
-                }
-            }
-        }
-        if self.layout.switch_revision.is_some() {
-            let (reader, target, bytes) =
-                (self.admin.shard_host().reader(), self.route.target, self.range.published_bytes);
-            let totals = run_blocking(move || reader.copied_totals_row(target, bytes)).await?;
-            // After the switch, the totals would include new events.
-            check_switch(self.admin, self.layout)?;
-            store_rows(&self.leader, tenant, totals.as_slice()).await?;
+        Ok(())
+    }
+
+    async fn copy_retry_rows(&self) -> Result<(), ApiError> {
+        let action = Action::ReadRetryRows(self.range.clone());
+        let mut page = self.copy_rows(action.clone(), &[]).await?.next_page;
+        while !page.is_empty() {
+            page = self.copy_rows(action.clone(), &page).await?.next_page;
         }
         Ok(())
     }

@@ -1,16 +1,16 @@
-//! Drives each move from the placement leader of the target's first region. Any region ends a switch that takes too long.
+//! Drives each move from the placement leader of one of the target's regions. Any region ends a switch that takes too long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use meridian_metadata::catalog::{
-    CatalogChange, CommandOutcome, MoveChange, MovePhase, check_may_switch, log_ends_to_wire,
-};
+use futures::future::try_join;
+use meridian_metadata::catalog::{CatalogChange, MoveChange, MovePhase, check_may_switch, log_ends_to_wire};
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::layout::{MoveLayout, blocked, regions_of};
 use super::round::{CopyState, Round};
@@ -25,6 +25,8 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long another region waits before it resumes the writes in the source.
 const ABANDONED_SWITCH_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// New shards elect their leaders within the first, quick retries, whose errors are not reported.
+const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest wait after a failed switch, and the wait before a mismatch discards the copy.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -40,8 +42,7 @@ enum Task {
 pub async fn run_stream_moves(admin: Admin) {
     let (mut applied, mut tasks) =
         (admin.catalog().watch_applied_entry_count(), JoinSet::<(StreamId, Task)>::new());
-    let (mut running, local) =
-        (BTreeSet::<(StreamId, Task)>::new(), admin.shard_host().local_origin().region);
+    let mut running = BTreeSet::<(StreamId, Task)>::new();
     loop {
         tokio::select! {
             biased;
@@ -52,11 +53,10 @@ pub async fn run_stream_moves(admin: Admin) {
         let catalog = admin.catalog().state();
         for pending in catalog.moves().running().filter(|_| is_placement_leader(&admin)) {
             let stream = pending.stream;
-            let is_coordinator = catalog
-                .target_row(stream)
-                .is_some_and(|row| regions_of(&catalog, &row).first() == Some(&local));
             let task = match pending.phase {
-                _ if is_coordinator => Task::Coordinate { generation: pending.target.generation },
+                _ if is_coordinator(&admin, stream) == Some(true) => {
+                    Task::Coordinate { generation: pending.target.generation }
+                }
                 MovePhase::Switching { revision } => Task::WatchSwitch { revision },
                 _ => continue,
             };
@@ -65,6 +65,18 @@ pub async fn run_stream_moves(admin: Admin) {
             }
         }
     }
+}
+
+/// Returns `None` while the catalog has no leader, so that an election does not interrupt a move.
+fn is_coordinator(admin: &Admin, stream: StreamId) -> Option<bool> {
+    let catalog = admin.catalog().state();
+    let Some(target) = catalog.target_row(stream).filter(|_| is_placement_leader(admin)) else {
+        return Some(false);
+    };
+    let (regions, leader) = (regions_of(&catalog, &target), catalog.node(admin.catalog().leader()?));
+    // The region of the catalog's leader ends a switch one round trip sooner.
+    let region = leader.and_then(|node| regions.get(&node.region)).or(regions.first());
+    Some(region == Some(&admin.shard_host().local_origin().region))
 }
 
 async fn run_task(admin: Admin, stream: StreamId, task: Task) -> (StreamId, Task) {
@@ -76,7 +88,7 @@ async fn run_task(admin: Admin, stream: StreamId, task: Task) -> (StreamId, Task
                 generation,
                 state: CopyState::default(),
                 switch_retry_delay: RETRY_DELAY,
-                lacked_leaders: true,
+                was_blocked: true,
             };
             tokio::select! {
                 biased;
@@ -98,9 +110,9 @@ async fn run_task(admin: Admin, stream: StreamId, task: Task) -> (StreamId, Task
     (stream, task)
 }
 
-/// Records the copied bytes until this node is no longer the placement leader, which also ends a long round.
+/// Records the copied bytes until this node is no longer the coordinator, which also ends a long round.
 async fn report_progress(admin: &Admin, stream: StreamId, generation: u32) {
-    while is_placement_leader(admin) {
+    while is_coordinator(admin, stream) != Some(false) {
         sleep(PROGRESS_INTERVAL).await;
         let layout = MoveLayout::new(admin.catalog().state(), stream, generation).ok();
         let Some(layout) = layout.filter(|layout| layout.switch_revision.is_none()) else { continue };
@@ -108,12 +120,20 @@ async fn report_progress(admin: &Admin, stream: StreamId, generation: u32) {
         let ((copied_bytes, total_bytes), recorded) =
             (survey.copied_and_total_bytes(&layout), recorded_progress(admin, stream, generation));
         let progress = v1::CatalogMoveProgress { copied_bytes, total_bytes, ..recorded.clone() };
-        if survey.check_complete(&layout).is_err() {
-            continue;
-        }
-        if survey.has_outgrown_source(&layout) {
+        let is_complete = survey.check_complete(&layout).is_ok();
+        if let Some(node) = survey.full_node_with_copy(&layout) {
+            // Nothing else deletes an unfinished copy, and publishers need the space.
+            tracing::warn!(stream = %layout.row.name, %node, "a disk is full, so a stream's move will start again");
+            let waiting_for = format!("the disk of node {node} became full, so the copy starts again");
+            let _ = propose(
+                admin,
+                stream,
+                MoveChange::Restart(v1::CatalogMoveProgress { waiting_for, ..progress }),
+            )
+            .await;
+        } else if is_complete && survey.has_outgrown_source(&layout) {
             let _ = propose(admin, stream, MoveChange::Restart(progress)).await;
-        } else if progress != recorded {
+        } else if is_complete && progress != recorded {
             let _ = propose(admin, stream, MoveChange::RecordProgress(progress)).await;
         }
     }
@@ -124,11 +144,8 @@ fn recorded_progress(admin: &Admin, stream: StreamId, generation: u32) -> v1::Ca
     v1::CatalogMoveProgress { generation, ..recorded.unwrap_or_default() }
 }
 
-/// Returns whether the command had an effect.
-async fn propose(admin: &Admin, stream: StreamId, change: MoveChange) -> Result<bool, ApiError> {
-    let outcome =
-        admin.gateway().propose_change(CatalogChange::from_move_change(stream, change)).boxed().await?;
-    Ok(outcome == CommandOutcome::ShardSetsChanged(true))
+async fn propose(admin: &Admin, stream: StreamId, change: MoveChange) -> Result<(), ApiError> {
+    admin.gateway().propose_change(CatalogChange::from_move_change(stream, change)).boxed().await.map(drop)
 }
 
 fn log_step(layout: &MoveLayout, step: &'static str) {
@@ -141,21 +158,25 @@ struct Coordinator {
     generation: u32,
     state: CopyState,
     switch_retry_delay: Duration,
-    /// Whether the recorded obstacle may be a missing leader, which must not stay on display during a long round.
-    lacked_leaders: bool,
+    /// Whether the recorded obstacle may be one that a survey found, which must not stay on display during a long round.
+    was_blocked: bool,
 }
 
 impl Coordinator {
-    /// Returns once the generation is active or discarded, or this node is no longer the placement leader.
+    /// Returns once the generation is active or discarded, or this node is no longer the coordinator.
     async fn run(mut self) {
         if let Ok(layout) = self.layout() {
             log_step(&layout, "copying");
         }
-        while is_placement_leader(&self.admin) && self.recorded_obstacle().is_some() {
+        let mut delay = FIRST_RETRY_DELAY;
+        while is_coordinator(&self.admin, self.stream) != Some(false) && self.recorded_obstacle().is_some() {
             if let Err(error) = self.advance().boxed().await {
                 tracing::debug!(stream = %self.stream, %error, "a stream's move is waiting");
-                self.record_obstacle(error.message).await;
-                sleep(RETRY_DELAY).await;
+                if delay == RETRY_DELAY {
+                    self.record_obstacle(error.message).await;
+                }
+                sleep(delay).await;
+                delay = (delay * 2).min(RETRY_DELAY);
             }
         }
     }
@@ -191,10 +212,18 @@ impl Coordinator {
 
     async fn advance(&mut self) -> Result<(), ApiError> {
         let layout = self.layout()?;
-        let result = match layout.switch_revision {
-            Some(revision) => self.switch(&layout, revision).boxed().await,
-            None => self.catch_up(&layout).boxed().await,
-        };
+        if let Some(revision) = layout.switch_revision {
+            // Verifying the whole copy again could pause the publishers for long.
+            let end = v1::CatalogEndSwitch {
+                revision,
+                failure: "the last switch was interrupted".to_owned(),
+                log_ends: Vec::new(),
+            };
+            propose(&self.admin, self.stream, MoveChange::EndSwitch(end)).await?;
+            sleep(FIRST_RETRY_DELAY).await;
+            return Ok(());
+        }
+        let result = self.catch_up(&layout).boxed().await;
         match result {
             Err(error) if error.reason == Reason::Damaged => {
                 // Another copy would not match a diverged mirror either.
@@ -202,9 +231,7 @@ impl Coordinator {
                 tracing::warn!(stream = %layout.row.name, %error, "a stream's copy does not match, so its move will start again");
                 self.record_obstacle(error.message.clone()).await;
                 sleep(MAX_RETRY_DELAY).await;
-                propose(&self.admin, self.stream, MoveChange::Restart(self.progress(error.message)))
-                    .await
-                    .map(drop)
+                propose(&self.admin, self.stream, MoveChange::Restart(self.progress(error.message))).await
             }
             result => result,
         }
@@ -216,69 +243,81 @@ impl Coordinator {
         check_no_divergence(&self.admin, &lanes, &action).boxed().await
     }
 
-    /// Returns the target's log ends, and why the writes must not switch now.
-    async fn round(
+    /// Returns the round's survey if few events remain.
+    async fn copy_round(
         &mut self,
         layout: &MoveLayout,
         includes_state: bool,
-    ) -> Result<(BTreeMap<ShardId, Seq>, Option<String>), ApiError> {
+    ) -> Result<Option<Survey>, ApiError> {
         let survey = Survey::collect(&self.admin, layout, includes_state).boxed().await;
-        survey.check_complete(layout).inspect_err(|_| self.lacked_leaders = true)?;
-        if layout.switch_revision.is_some() {
-            log_step(layout, "fenced");
-            if let Some(obstacle) = survey.obstacle {
-                return Err(blocked(obstacle));
-            }
-        }
-        if !self.state.pace.has_caught_up()
-            && layout.switch_revision.is_none()
-            && std::mem::take(&mut self.lacked_leaders)
-        {
+        self.state.admit_step(layout, &survey).inspect_err(|_| self.was_blocked = true)?;
+        if !self.state.pace.has_caught_up() && std::mem::take(&mut self.was_blocked) {
             self.record_obstacle(String::new()).await;
         }
         let round =
             Round { admin: &self.admin, layout, survey: &survey, state: &mut self.state, includes_state };
-        let log_ends = round.run().boxed().await?;
-        Ok((log_ends, survey.obstacle))
+        round.run(None).boxed().await?;
+        if !self.state.pace.has_caught_up() {
+            self.record_obstacle(String::new()).await;
+            return Ok(None);
+        }
+        survey.check_no_obstacle().map(|()| Some(survey))
     }
 
-    /// Copies the new events, and begins the switch if few remain.
+    /// Copies the new events, and switches if few remain.
     async fn catch_up(&mut self, layout: &MoveLayout) -> Result<(), ApiError> {
-        // The second round copies the producers, so that the switch needs only those that write meanwhile.
-        for includes_state in [false, true] {
-            let (_, obstacle) = self.round(layout, includes_state).await?;
-            if !self.state.pace.has_caught_up() {
-                self.record_obstacle(String::new()).await;
-                return Ok(());
-            }
-            obstacle.map_or(Ok(()), |obstacle| Err(blocked(obstacle)))?;
-            if !includes_state {
-                check_may_switch(&layout.catalog, &layout.row, self.admin.gateway().clock().now())?;
-                self.check_mirrors(layout).await?;
-            }
+        if self.copy_round(layout, false).await?.is_none() {
+            return Ok(());
         }
+        check_may_switch(&layout.catalog, &layout.row, self.admin.gateway().clock().now())?;
+        self.check_mirrors(layout).await?;
+        let Some(survey) = self.copy_round(layout, true).await? else { return Ok(()) };
         log_step(layout, "copied");
-        if !propose(&self.admin, self.stream, MoveChange::BeginSwitch(self.generation)).await? {
-            sleep(RETRY_DELAY).await;
+        propose(&self.admin, self.stream, MoveChange::BeginSwitch(self.generation)).await?;
+        let layout = self.layout()?;
+        let revision = layout.switch_revision.ok_or_else(|| blocked("the last switch was interrupted"))?;
+        self.switch(&layout, revision, &survey).boxed().await
+    }
+
+    /// Returns the target's log ends.
+    async fn last_round(
+        &mut self,
+        layout: &MoveLayout,
+        earlier: &Survey,
+    ) -> Result<BTreeMap<ShardId, Seq>, ApiError> {
+        let admin = &self.admin;
+        let fence = async {
+            let survey = Survey::collect(admin, layout, true).await;
+            survey.check_complete(layout)?;
+            log_step(layout, "fenced");
+            survey.check_no_obstacle().map(|()| survey)
+        };
+        if NodeMutant::SwitchWithoutTail.is_enabled() {
+            return fence.boxed().await.map(|_| BTreeMap::new());
         }
-        Ok(())
+        let round = Round { admin, layout, survey: earlier, state: &mut self.state, includes_state: true };
+        let (survey, appended) = try_join(fence.boxed(), round.append_to_fences().boxed()).await?;
+        let round = Round { admin, layout, survey: &survey, state: &mut self.state, includes_state: true };
+        round.run(Some(appended)).boxed().await
     }
 
     /// Runs the last round while the writes are paused, and then resumes them in the target or, after a failure, in the source.
-    async fn switch(&mut self, layout: &MoveLayout, revision: u64) -> Result<(), ApiError> {
+    async fn switch(&mut self, layout: &MoveLayout, revision: u64, earlier: &Survey) -> Result<(), ApiError> {
         log_step(layout, "begun");
-        let result = timeout(SWITCH_TIMEOUT, self.round(layout, true))
+        let begun_at = Instant::now();
+        let result = timeout(SWITCH_TIMEOUT, self.last_round(layout, earlier))
             .await
             .unwrap_or_else(|_| Err(blocked(TIMEOUT_FAILURE)));
         let mut end = v1::CatalogEndSwitch { revision, ..Default::default() };
         match &result {
-            Ok((log_ends, _)) => {
+            Ok(log_ends) => {
                 log_step(layout, "prepared");
                 end.log_ends = log_ends_to_wire(log_ends);
             }
             Err(error) => end.failure = format!("the last switch failed: {}", error.message),
         }
-        propose(&self.admin, self.stream, MoveChange::EndSwitch(end)).await?;
+        propose(&self.admin, self.stream, MoveChange::EndSwitch(end.clone())).await?;
+        tracing::info!(stream = %layout.row.name, pause = ?begun_at.elapsed(), failure = %end.failure, "resumed a moving stream's writes");
         if self.admin.catalog().state().active_generation(self.stream).number == self.generation {
             log_step(layout, "ended");
         } else {

@@ -14,6 +14,10 @@ pub(super) fn blocked(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::NotReady, message)
 }
 
+pub(super) fn lag_obstacle(region: impl std::fmt::Display) -> String {
+    format!("region {region} has not mirrored the copy yet; check `meridian lag`")
+}
+
 pub(super) fn parse_shard(shard: &v1::CopyShard) -> Result<ShardId, ApiError> {
     Ok(ShardId::try_from(&shard.shard.unwrap_or_default())?)
 }
@@ -26,6 +30,13 @@ pub(super) struct LaneRoute {
     pub source_shard: ShardId,
     pub target: Lane,
     pub target_shard: ShardId,
+}
+
+impl LaneRoute {
+    /// Whether the lane's origin writes both copies, one before the switch and the other after it.
+    pub fn keeps_writer(&self) -> bool {
+        self.source_shard.origin == self.lane.origin && self.target_shard.origin == self.lane.origin
+    }
 }
 
 /// A running move at one revision of the catalog.
@@ -118,6 +129,10 @@ impl MoveLayout {
             .chain(self.target_shards.iter().filter(|_| self.target_regions.contains(&region)))
             .copied()
             .collect()
+    }
+
+    pub fn write_revision(&self) -> u64 {
+        self.catalog.homes().write_revision(self.row.id)
     }
 
     pub fn step(&self, action: Action, includes_state: bool) -> v1::CopyStep {

@@ -9,15 +9,18 @@ use meridian_types::checksum::crc32c;
 use meridian_types::{Lane, NodeId, Offset, ProducerId};
 use meridian_wire::v1::copy_step::Action;
 use meridian_wire::{ApiError, v1};
+use tokio::time::{Instant, timeout_at};
 
 use super::layout::{LaneRoute, MoveLayout, blocked};
-use super::step_io::{local_leader, row_to_wire, step_result};
+use super::local_survey::survey_led_shards;
+use super::step_io::{STEP_DURATION, local_leader, row_to_wire, step_result};
+use super::tier_reads::read_tiered_frames;
 use crate::admin::Admin;
 
 pub(super) const PAGE_BYTES: usize = 512 * 1024;
 const ROWS_PER_PAGE: usize = 4096;
 
-/// Runs a step that only reads, on this node or another.
+/// Runs a step that calls no further node, on this node or another.
 pub(super) async fn read_from(
     admin: &Admin,
     layout: &MoveLayout,
@@ -37,9 +40,9 @@ pub(super) async fn read_locally(
 ) -> Result<v1::CopyResult, ApiError> {
     match &step.action {
         Some(Action::ReadFrames(range)) => read_frames(admin, layout.route(range)?, range.from).await,
-        Some(Action::ReadChecksums(range)) => {
-            read_checksums(admin, layout.route(range)?.target, range.from).await
-        }
+        Some(Action::ReadChecksums(range)) => read_copy_checksums(admin, layout.route(range)?, range).await,
+        Some(Action::ReadTieredFrames(range)) => Box::pin(read_tiered_frames(admin, layout, range)).await,
+        Some(Action::Survey(_)) => Box::pin(survey_led_shards(admin, layout, step.includes_state)).await,
         Some(Action::ReadProducers(range)) => {
             read_producers(admin, layout.route(range)?, range.from, &step.page).await
         }
@@ -74,6 +77,30 @@ async fn read_frames(admin: &Admin, route: LaneRoute, from: u64) -> Result<v1::C
     // A replica that is being removed lacks frames that its region still has.
     local_leader(admin, route.source_shard)?;
     Ok(v1::CopyResult { frames: join_frames(&frames), frame_count: frames.len() as u32, ..result })
+}
+
+/// Has no checksums if the copy does not reach the end of the range in time.
+async fn read_copy_checksums(
+    admin: &Admin,
+    route: LaneRoute,
+    range: &v1::CopyLane,
+) -> Result<v1::CopyResult, ApiError> {
+    let (mut progress, deadline) =
+        (local_leader(admin, route.target_shard)?.watch_progress(), Instant::now() + STEP_DURATION);
+    loop {
+        let reader = admin.shard_host().reader().stored();
+        let lane_end = run_blocking(move || reader.lane_state(route.target))
+            .await?
+            .map_or(0, |state| state.end_offset.0);
+        if lane_end >= range.end {
+            let result = read_checksums(admin, route.target, range.from).await?;
+            return local_leader(admin, route.target_shard).map(|_| result);
+        }
+        if Instant::now() >= deadline || !matches!(timeout_at(deadline, progress.changed()).await, Ok(Ok(())))
+        {
+            return Ok(v1::CopyResult { lane_end, ..Default::default() });
+        }
+    }
 }
 
 pub(super) async fn read_checksums(
@@ -113,11 +140,20 @@ async fn read_producers(
 
 async fn read_retry_rows(admin: &Admin, route: LaneRoute, page: &[u8]) -> Result<v1::CopyResult, ApiError> {
     let (reader, after) = (admin.shard_host().reader(), (!page.is_empty()).then(|| page.to_vec()));
-    let prefix = BarrierRowKind::Retry.key(route.lane.stream, route.lane.partition.0);
+    // The keys name no origin, so those of an adopted lane have its stored partition.
+    let [prefix, target_prefix] = [route.source, route.target].map(|stored| {
+        let partition =
+            if stored.origin == route.lane.origin { route.lane.partition } else { stored.partition };
+        BarrierRowKind::Retry.key(stored.stream, partition.0)
+    });
     let rows =
         run_blocking(move || reader.state_rows(route.source_shard, &prefix, after.as_deref(), ROWS_PER_PAGE))
             .await?;
     local_leader(admin, route.source_shard)?;
     let next_page = rows.get(ROWS_PER_PAGE - 1).map(|last| last.key.clone()).unwrap_or_default();
-    Ok(v1::CopyResult { rows: rows.into_iter().map(row_to_wire).collect(), next_page, ..Default::default() })
+    let rows = rows.into_iter().map(|row| v1::CopyRow {
+        key: [&target_prefix[..], &row.key[target_prefix.len()..]].concat().into(),
+        value: row.value,
+    });
+    Ok(v1::CopyResult { rows: rows.collect(), next_page, ..Default::default() })
 }

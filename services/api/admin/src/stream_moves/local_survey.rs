@@ -3,12 +3,13 @@
 use futures::future::try_join_all;
 use meridian_coordination::content_key::{CONTENT_KEY_ROW_PREFIX, ContentKey, content_key_prefix};
 use meridian_reads::local_replicas::run_blocking;
+use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, copy_fence_row, move_fence_rows};
 use meridian_types::{ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, v1};
 
-use super::layout::{LaneRoute, MoveLayout};
-use super::step_io::{local_leader, row_to_wire, store_rows};
+use super::layout::{LaneRoute, MoveLayout, blocked};
+use super::step_io::{local_leader, row_to_wire, wait_until_applied};
 use crate::admin::Admin;
 
 pub(super) async fn survey_led_shards(
@@ -33,6 +34,18 @@ pub(super) async fn survey_led_shards(
         shards.iter().copied().filter(|shard| layout.source_shards.contains(shard)).collect();
     let mut result =
         v1::CopyResult { obstacle: find_obstacle(admin, layout, &sources).await?, ..Default::default() };
+    if layout.switch_revision.is_none()
+        && let Ok(free_bytes) = admin.shard_host().free_bytes()
+    {
+        let free_bytes = if admin.shard_host().is_disk_full() { 0 } else { free_bytes };
+        let hosted = layout.target_shards.iter().filter(|shard| admin.shard_host().get(**shard).is_some());
+        (result.hosted_shards, result.free_bytes) =
+            (hosted.map(|shard| v1::ShardRef::from(*shard)).collect(), free_bytes);
+    }
+    let seqs: Vec<u64> = shards
+        .iter()
+        .map(|shard| admin.shard_host().get(*shard).map_or(0, |replica| replica.progress().applied_seq.0))
+        .collect();
     let (reader, routes) =
         (admin.shard_host().reader().stored(), Vec::from_iter(layout.routes.values().copied()));
     // Older content keys name no stream, because their shard had only one.
@@ -52,18 +65,19 @@ pub(super) async fn survey_led_shards(
                 {
                     let (end, published_bytes) =
                         (state.end_offset.0, reader.published_bytes(stored, &state)?);
+                    let stable = reader.last_stable_offset(stored, &state)?;
                     ends.push(v1::CopyLane {
                         lane: Some(lane.into()),
                         end,
                         published_bytes,
                         retained_bytes: state.total_bytes.saturating_sub(state.dropped_bytes),
-                        has_open_transaction: reader.last_stable_offset(stored, &state)? < state.end_offset,
+                        stable_offset: if stable > state.start_offset { stable.0 } else { 0 },
                         ..Default::default()
                     });
                 }
             }
         }
-        for shard in shards {
+        for (shard, seq) in shards.into_iter().zip(seqs) {
             let mut rows = Vec::new();
             for prefix in prefixes.iter().filter(|_| includes_state && sources.contains(&shard)) {
                 rows.extend(reader.state_rows(shard, prefix, None, usize::MAX)?.into_iter().map(row_to_wire));
@@ -73,7 +87,7 @@ pub(super) async fn survey_led_shards(
                 let keys = stored.iter().filter_map(ContentKey::from_legacy_row);
                 rows.extend(keys.map(|key| row_to_wire(key.to_row(stream))));
             }
-            result.shards.push(v1::CopyShard { shard: Some(shard.into()), seq: 0, rows });
+            result.shards.push(v1::CopyShard { shard: Some(shard.into()), seq, rows });
         }
         Ok(result)
     })
@@ -86,7 +100,11 @@ async fn fence(admin: &Admin, shard: ShardId, stream: StreamId, revision: u64) -
     let stored = run_blocking(move || reader.state_rows(shard, &prefix, None, usize::MAX)).await?;
     let mut rows = move_fence_rows(stream, revision, &stored);
     rows.push(copy_fence_row(stream, revision));
-    store_rows(&local_leader(admin, shard)?, TenantId(0), &rows).await
+    let leader = local_leader(admin, shard)?;
+    let result = leader.store_state_rows(TenantId(0), StateRow::encode_all(&rows)).await;
+    let ack =
+        result.map_err(|error| blocked(format!("shard {shard} rejected the stream's fence: {error}")))?;
+    wait_until_applied(&leader, ack.seq).await
 }
 
 /// Returns why the writes must not leave `sources` now, or an empty string.
@@ -104,15 +122,19 @@ async fn find_obstacle(admin: &Admin, layout: &MoveLayout, sources: &[ShardId]) 
             ));
         }
     }
+    // Open transactions move with their frames, but a region that loses the stream could no longer end them.
+    if layout.target_row.custodian(local) == local {
+        return Ok(String::new());
+    }
     let mut own = admin.reads().shards_of_stream(&layout.row);
     own.retain(|shard| shard.origin == local && sources.contains(shard));
-    let extents = Box::pin(admin.reads().stored_lane_extents(layout.row.id, own, None)).await?;
+    let extents = Box::pin(admin.reads().local_lane_extents(layout.row.id, own, None)).await?;
     let open = extents.iter().find(|extent| {
         extent.lane.origin == local && admin.reads().transaction_blocking_offset(extent).is_some()
     });
     Ok(open.map_or_else(String::new, |_| {
         format!(
-            "a Kafka transaction is open in region {}; if this lasts, pause the transactional producers",
+            "a Kafka transaction is open in region {}, which is losing the stream; end it, or wait for its timeout",
             catalog.origin_name(local)
         )
     }))

@@ -12,4 +12,6 @@ mod rules;
 mod step_io;
 pub(crate) mod steps;
 mod survey;
+mod tier_fill;
+mod tier_reads;
 mod verify;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use futures::FutureExt as _;
 use futures::future::try_join_all;
 use meridian_types::{Lane, NodeId, RegionId, Seq, ShardId};
 use meridian_wire::v1::copy_step::Action;
@@ -21,8 +22,28 @@ pub(super) struct CopyState {
     pub pace: Pace,
     /// The offset up to which the copy has all of a region's batches.
     verified_ends: BTreeMap<(RegionId, Lane), u64>,
-    /// The offset up to which each lane's producers are copied.
-    producer_ends: BTreeMap<Lane, u64>,
+    producers: BTreeMap<Lane, Option<v1::CopyProducers>>,
+    /// The ends of the target shards before the last step.
+    earlier_log_ends: BTreeMap<ShardId, u64>,
+}
+
+impl CopyState {
+    /// Checks that the target can take another step. The copy must neither fill a disk nor run ahead of a link, because
+    /// other streams share both.
+    pub fn admit_step(&mut self, layout: &MoveLayout, survey: &Survey) -> Result<(), ApiError> {
+        survey.check_complete(layout)?;
+        survey.check_free_space(layout)?;
+        self.earlier_log_ends = survey.check_mirrored(layout, &self.earlier_log_ends)?;
+        Ok(())
+    }
+}
+
+/// What the origins of the target shards have committed.
+#[derive(Default)]
+pub(super) struct AppendedCopy {
+    log_ends: BTreeMap<ShardId, Seq>,
+    lanes: BTreeMap<Lane, v1::CopyLane>,
+    rows: BTreeMap<ShardId, Vec<v1::CopyRow>>,
 }
 
 pub(super) struct Round<'a> {
@@ -40,26 +61,38 @@ impl Round<'_> {
     ///
     /// # Errors
     /// DAMAGED if the copy differs from its source. After any other error, a later round can continue.
-    pub async fn run(mut self) -> Result<BTreeMap<ShardId, Seq>, ApiError> {
-        self.survey.check_complete(self.layout)?;
-        let mut goals = Vec::new();
-        for route in self.layout.routes.values() {
-            let goal = self.survey.goal(self.layout, route)?;
-            if self.layout.switch_revision.is_some()
-                && self.survey.copy_end(route.target_shard.origin.region, route.lane) > goal.end
-            {
-                return Err(ApiError::new(
-                    Reason::Damaged,
-                    format!("the copy of lane {} is longer than its source", route.lane),
-                ));
-            }
-            goals.extend((goal.end > 0).then_some((*route, goal)));
+    pub async fn run(mut self, earlier: Option<AppendedCopy>) -> Result<BTreeMap<ShardId, Seq>, ApiError> {
+        let (mut goals, mut partial_steps) = (self.goals()?, 0);
+        if self.layout.switch_revision.is_some() {
+            goals
+                .iter()
+                .try_for_each(|(route, goal)| self.survey.check_final_end(self.layout, route, goal.end))?;
         }
-        let mut partial_steps = 0;
-        let log_ends = self.append(&goals, &mut partial_steps).await?;
-        self.verify(&goals, &log_ends, &mut partial_steps).await?;
+        goals.retain(|(_, goal)| goal.end > 0);
+        let appended = match earlier {
+            Some(earlier) if self.is_complete(&earlier, &goals) => earlier,
+            _ => self.append(&goals, false, &mut partial_steps).await?,
+        };
+        self.verify(&goals, &appended.log_ends, &mut partial_steps).await?;
         self.state.pace.record_round(partial_steps);
-        Ok(log_ends)
+        Ok(appended.log_ends)
+    }
+
+    /// Copies the last events with the leaders and rows of an earlier survey, so that a switch need not wait for its own.
+    /// [`Self::run`] repeats the work unless that survey confirms the result.
+    pub async fn append_to_fences(mut self) -> Result<AppendedCopy, ApiError> {
+        let goals = self.goals()?;
+        self.append(&goals, true, &mut 0).await
+    }
+
+    fn goals(&self) -> Result<Vec<(LaneRoute, v1::CopyLane)>, ApiError> {
+        self.layout.routes.values().map(|route| Ok((*route, self.survey.goal(self.layout, route)?))).collect()
+    }
+
+    fn is_complete(&self, appended: &AppendedCopy, goals: &[(LaneRoute, v1::CopyLane)]) -> bool {
+        let totals = |range: &v1::CopyLane| (range.end, range.published_bytes);
+        goals.iter().all(|(route, goal)| appended.lanes.get(&route.lane).map(totals) == Some(totals(goal)))
+            && appended.rows.iter().all(|(shard, rows)| *rows == self.survey.rows_for(self.layout, *shard))
     }
 
     fn work_of<'w>(
@@ -99,41 +132,52 @@ impl Round<'_> {
     async fn append(
         &mut self,
         goals: &[(LaneRoute, v1::CopyLane)],
+        refreshes_ends: bool,
         partial_steps: &mut u32,
-    ) -> Result<BTreeMap<ShardId, Seq>, ApiError> {
-        let (mut work, mut log_ends) = (WorkByNode::new(), BTreeMap::new());
+    ) -> Result<AppendedCopy, ApiError> {
+        let (mut work, mut appended) = (WorkByNode::new(), AppendedCopy::default());
         for (LaneRoute { lane, target_shard, .. }, goal) in goals {
-            let from = self.state.producer_ends.get(lane).copied().unwrap_or(0);
+            let producers = self.state.producers.get(lane).cloned().flatten();
             self.work_of(&mut work, target_shard.origin.region, *target_shard)?
                 .lanes
-                .push(v1::CopyLane { from, ..goal.clone() });
+                .push(v1::CopyLane { producers, ..goal.clone() });
         }
         for &shard in &self.layout.target_shards {
             let rows = self.survey.rows_for(self.layout, shard);
-            self.work_of(&mut work, shard.origin.region, shard)?.shards.push(v1::CopyShard {
-                shard: Some(shard.into()),
-                seq: 0,
-                rows,
-            });
+            appended.rows.insert(shard, rows.clone());
+            let part = self.work_of(&mut work, shard.origin.region, shard)?;
+            part.shards.push(v1::CopyShard { shard: Some(shard.into()), seq: 0, rows });
+            part.refreshes_ends = refreshes_ends;
         }
-        while !work.is_empty() {
+        loop {
             let results = self.send(&work, Action::Append).await?;
-            for shard in results.iter().flat_map(|result| &result.shards) {
-                log_ends.insert(parse_shard(shard)?, Seq(shard.seq));
+            for ((node, part), result) in std::mem::take(&mut work).into_iter().zip(results) {
+                for range in &result.lanes {
+                    let lane = self.layout.route(range)?.lane;
+                    self.state.producers.insert(lane, range.producers.clone());
+                    appended.lanes.insert(lane, range.clone());
+                }
+                for shard in &result.shards {
+                    appended.log_ends.insert(parse_shard(shard)?, Seq(shard.seq));
+                }
+                if result.is_partial {
+                    work.insert(node, v1::CopyWork { lanes: result.lanes, refreshes_ends: false, ..part });
+                }
             }
-            work = work
-                .into_iter()
-                .zip(results)
-                .filter(|(_, result)| result.is_partial)
-                .map(|(entry, _)| entry)
-                .collect();
-            *partial_steps += u32::from(!work.is_empty());
+            if work.is_empty() {
+                break;
+            }
+            *partial_steps += 1;
+            if self.layout.switch_revision.is_none() {
+                let survey = Survey::collect(self.admin, self.layout, false).boxed().await;
+                self.state.admit_step(self.layout, &survey)?;
+            }
         }
-        assert!(log_ends.keys().eq(&self.layout.target_shards), "every target shard has reported its end");
-        if self.includes_state {
-            self.state.producer_ends.extend(goals.iter().map(|(route, goal)| (route.lane, goal.end)));
-        }
-        Ok(log_ends)
+        assert!(
+            appended.log_ends.keys().eq(&self.layout.target_shards),
+            "every target shard has reported its end"
+        );
+        Ok(appended)
     }
 
     async fn verify(
@@ -160,6 +204,23 @@ impl Round<'_> {
         }
     }
 
+    /// Returns the shard whose leader in `region` verifies a lane, and the region of the copy that it reads.
+    fn comparison_in(&self, region: RegionId, route: &LaneRoute) -> Option<(ShardId, RegionId)> {
+        let (layout, origin) = (self.layout, route.target_shard.origin.region);
+        // A region checks its own copy, because a mirror can reach a seq by skipping frames.
+        let has_whole_copy = layout.target_regions.contains(&region)
+            && layout.catalog.region(region).is_some_and(|row| row.history_start().is_none());
+        if !layout.source_regions.contains(&region) {
+            (has_whole_copy && region != origin).then_some((route.target_shard, origin))
+        } else if has_whole_copy || region == origin {
+            Some((route.source_shard, region))
+        } else {
+            // The writer verifies the last events itself, which saves the switch a round trip.
+            (layout.switch_revision.is_none() || !route.keeps_writer())
+                .then_some((route.source_shard, origin))
+        }
+    }
+
     fn verification_work(
         &self,
         goals: &[(LaneRoute, v1::CopyLane)],
@@ -167,15 +228,15 @@ impl Round<'_> {
     ) -> Result<WorkByNode, ApiError> {
         let mut work = WorkByNode::new();
         for (route, goal) in goals {
-            for &region in &self.layout.source_regions {
+            for &region in self.layout.source_regions.union(&self.layout.target_regions) {
                 let from = self.state.verified_ends.get(&(region, route.lane)).copied().unwrap_or(0);
-                // A region checks its own copy, because a mirror can reach a seq by skipping frames.
-                let has_whole_copy = self.layout.target_regions.contains(&region)
-                    && self.layout.catalog.region(region).is_some_and(|row| row.history_start().is_none());
-                let copy_region = if has_whole_copy { region } else { route.target_shard.origin.region };
-                let holder = self.survey.leader(self.layout, copy_region, route.target_shard)?;
-                let range = v1::CopyLane { from, nodes: vec![holder.0], ..goal.clone() };
-                self.work_of(&mut work, region, route.source_shard)?.lanes.push(range);
+                if from < goal.end
+                    && let Some((shard, copy_region)) = self.comparison_in(region, route)
+                {
+                    let holder = self.survey.leader(self.layout, copy_region, route.target_shard)?;
+                    let range = v1::CopyLane { from, nodes: vec![holder.0], ..goal.clone() };
+                    self.work_of(&mut work, region, shard)?.lanes.push(range);
+                }
             }
         }
         for (&shard, seq) in log_ends {

@@ -4,6 +4,7 @@ use meridian_wire::v1::CopyChecksum;
 
 const INITIAL_STEP_BYTES: u64 = 16 << 20;
 const MAX_STEP_BYTES: u64 = 1 << 30;
+const MAX_DISK_HEADROOM_BYTES: u64 = 1 << 30;
 
 /// What one region has of a lane, from the end of the copy on.
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +52,12 @@ pub(super) fn compare(
         verified_end = batch.next_offset;
     }
     Ok(verified_end)
+}
+
+/// Returns the free space that a node needs for the rest of a copy. The headroom shrinks towards the end, because only the
+/// switch frees the source.
+pub(super) fn required_free_bytes(uncopied_bytes: u64) -> u64 {
+    uncopied_bytes.saturating_add(uncopied_bytes.min(MAX_DISK_HEADROOM_BYTES))
 }
 
 /// Limits a copy's rate, and raises the limit while the copy does not gain on the publishers.

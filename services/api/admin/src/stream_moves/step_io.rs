@@ -3,11 +3,12 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use meridian_reads::peers::PeerError;
 use meridian_region::LeaderLocation;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
-use meridian_types::{NodeId, Seq, ShardId, TenantId};
+use meridian_types::{NodeId, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 use tokio::time::Instant;
 
@@ -16,7 +17,6 @@ use crate::admin::Admin;
 
 /// How long a node starts new work in one step.
 pub(super) const STEP_DURATION: Duration = Duration::from_secs(1);
-pub(super) const MAX_CONCURRENT_LANES: usize = 16;
 const ROWS_PER_FRAME: usize = 256;
 
 /// Reports every failure as temporary, so that a damaged replica is not mistaken for a copy that differs.
@@ -33,14 +33,9 @@ pub(super) fn step_result(
     Err(blocked(format!("node {node}: {problem}")))
 }
 
-/// Fails if `layout` belongs to a switch that has ended.
-pub(super) fn check_switch(admin: &Admin, layout: &MoveLayout) -> Result<(), ApiError> {
-    match layout.switch_revision {
-        Some(revision) if admin.catalog().state().homes().write_revision(layout.row.id) != revision => {
-            Err(blocked("the switch has ended"))
-        }
-        _ => Ok(()),
-    }
+/// The number of lanes that a step works on at once. In a switch, each has only a few frames left.
+pub(super) fn lane_concurrency(layout: &MoveLayout) -> usize {
+    if layout.switch_revision.is_some() { 256 } else { 16 }
 }
 
 pub(super) fn local_leader(admin: &Admin, shard: ShardId) -> Result<ShardHandle, ApiError> {
@@ -55,19 +50,27 @@ pub(super) async fn wait_until_applied(replica: &ShardHandle, seq: Seq) -> Resul
     is_applied.then_some(()).ok_or_else(|| blocked(format!("shard {} has stopped", replica.id)))
 }
 
-/// Commits and applies state rows.
+/// Commits state rows to a target shard. It rejects them once the write revision has changed, so that a delayed step
+/// cannot overwrite the rows of a later switch.
 pub(super) async fn store_rows(
     leader: &ShardHandle,
-    tenant: TenantId,
+    layout: &MoveLayout,
     rows: &[StateRow],
 ) -> Result<(), ApiError> {
+    let mut writes = Vec::new();
     for chunk in rows.chunks(ROWS_PER_FRAME) {
-        let result = leader.store_state_rows(tenant, StateRow::encode_all(chunk)).await;
-        let ack = result
-            .map_err(|error| blocked(format!("shard {} rejected the stream's state: {error}", leader.id)))?;
-        wait_until_applied(leader, ack.seq).await?;
+        let payload = StateRow::encode_all(chunk);
+        writes.push(leader.store_copied_rows(
+            layout.row.tenant,
+            layout.row.id,
+            layout.write_revision(),
+            payload,
+        ));
     }
-    Ok(())
+    let result = try_join_all(writes).await;
+    result
+        .map(drop)
+        .map_err(|error| blocked(format!("shard {} rejected the stream's state: {error}", leader.id)))
 }
 
 pub(super) fn row_to_wire(StateRow { key, value }: StateRow) -> v1::CopyRow {

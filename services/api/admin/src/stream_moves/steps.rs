@@ -9,8 +9,8 @@ use meridian_wire::{ApiError, v1};
 use tokio::time::timeout;
 
 use super::layout::{MoveLayout, blocked};
-use super::step_io::{check_switch, step_result};
-use super::{append, local_reads, local_survey, verify};
+use super::step_io::step_result;
+use super::{append, local_reads, verify};
 use crate::admin::Admin;
 
 /// Shorter than the timeout of a call to another region.
@@ -42,19 +42,16 @@ async fn run_step(admin: &Admin, caller: NodeId, step: &v1::CopyStep) -> Result<
     while admin.catalog().state().revision() < step.catalog_revision {
         applied.changed().await.map_err(|_| blocked("the node is stopping"))?;
     }
-    let mut layout = MoveLayout::new(admin.catalog().state(), StreamId(step.stream_id), step.generation)?;
-    // A delayed step from before a switch is no part of it.
-    layout.switch_revision = step.switch_revision;
-    check_switch(admin, &layout)?;
+    let layout = MoveLayout::new(admin.catalog().state(), StreamId(step.stream_id), step.generation)?;
+    if layout.switch_revision != step.switch_revision {
+        return Err(blocked("a switch has begun or ended since the step was sent"));
+    }
     let region = layout.catalog.node(caller).map(|node| node.region);
     let is_from_target = region.is_some_and(|region| layout.target_regions.contains(&region));
     let is_from_source = region.is_some_and(|region| layout.source_regions.contains(&region));
     match &step.action {
-        Some(Action::Survey(_)) if is_from_target => {
-            local_survey::survey_led_shards(admin, &layout, step.includes_state).boxed().await
-        }
-        Some(Action::ReadChecksums(range)) if is_from_target || is_from_source => {
-            local_reads::read_checksums(admin, layout.route(range)?.target, range.from).await
+        Some(Action::ReadChecksums(_)) if is_from_source => {
+            local_reads::read_locally(admin, &layout, step).boxed().await
         }
         _ if !is_from_target => {
             Err(blocked(format!("the region of node {caller} may not store stream {}", layout.row.name)))

@@ -1,21 +1,18 @@
 //! Checks that the copy has every batch that this node has of the source, and that this region has mirrored the copy.
-
-use std::time::Duration;
+//! A region that gains the stream has no source, and compares its copy with that of the origin.
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{NodeId, Seq};
 use meridian_wire::v1::copy_step::Action;
 use meridian_wire::{ApiError, v1};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 
-use super::layout::{MoveLayout, blocked, parse_shard};
+use super::layout::{MoveLayout, blocked, lag_obstacle, parse_shard};
 use super::local_reads::{PAGE_BYTES, read_checksums, read_from};
 use super::rules::compare;
-use super::step_io::{MAX_CONCURRENT_LANES, STEP_DURATION, StepBudget, local_leader, wait_until_applied};
+use super::step_io::{STEP_DURATION, StepBudget, lane_concurrency, local_leader, wait_until_applied};
 use crate::admin::Admin;
-
-const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 enum Verdict {
     /// The batches before this offset match, and this replica has no others in the range.
@@ -33,7 +30,7 @@ pub(super) async fn verify(
     let check = |index: usize| verify_lane(admin, layout, &work.lanes[index], &budget).boxed();
     let verdicts: Vec<Verdict> = futures::stream::iter(0..work.lanes.len())
         .map(check)
-        .buffered(MAX_CONCURRENT_LANES)
+        .buffered(lane_concurrency(layout))
         .try_collect()
         .await?;
     let (mut result, region) = (v1::CopyResult::default(), &admin.local_node().region);
@@ -58,7 +55,7 @@ pub(super) async fn verify(
             applied?;
         } else {
             result.is_partial = true;
-            result.obstacle = format!("region {region} has not mirrored the copy yet; check `meridian lag`");
+            result.obstacle = lag_obstacle(region);
         }
     }
     Ok(result)
@@ -71,6 +68,11 @@ async fn verify_lane(
     budget: &StepBudget,
 ) -> Result<Verdict, ApiError> {
     let (route, mut from) = (layout.route(range)?, range.from);
+    let has_source = layout.source_regions.contains(&admin.shard_host().local_origin().region);
+    let read_copy = |node: NodeId, from: u64| {
+        let wanted = v1::CopyLane { lane: range.lane, from, end: range.end, ..Default::default() };
+        read_from(admin, layout, node, layout.step(Action::ReadChecksums(wanted), false))
+    };
     let node =
         NodeId(*range.nodes.first().ok_or_else(|| blocked(format!("lane {} has no copy", route.lane)))?);
     let compacted_before = match layout.catalog.compaction_horizon(route.lane.stream) {
@@ -81,19 +83,34 @@ async fn verify_lane(
         if budget.is_spent() {
             return Ok(Verdict::Partial(from));
         }
-        let mut source = read_checksums(admin, route.source, from).await?.checksums;
-        local_leader(admin, route.source_shard)?;
+        let (mut source, holder) = if has_source {
+            let source = read_checksums(admin, route.source, from).await?;
+            local_leader(admin, route.source_shard)?;
+            (source.checksums, node)
+        } else {
+            let original = read_copy(node, from).await?;
+            if original.lane_end < range.end {
+                return Ok(Verdict::Partial(from));
+            }
+            (original.checksums, admin.local_node().node)
+        };
         source.retain(|batch| batch.offset < range.end);
         let Some(first) = source.first() else { break };
-        let wanted = v1::CopyLane { lane: range.lane, from: first.offset, ..Default::default() };
-        let copy = read_from(admin, layout, node, layout.step(Action::ReadChecksums(wanted), false)).await?;
+        let copy = read_copy(holder, first.offset).await?;
         if copy.lane_end < range.end {
-            sleep(MIRROR_POLL_INTERVAL).await;
-            continue;
+            return Ok(Verdict::Partial(from));
         }
         match compare(&source, &copy.checksums, compacted_before) {
             Ok(end) => from = end,
-            Err(offset) => return Ok(Verdict::Mismatch(offset)),
+            Err(offset) => {
+                // The copy may have applied a trim before the source, and before this node knows of it.
+                let barrier = Box::pin(admin.catalog().read_barrier(STEP_DURATION)).await;
+                barrier.map_err(|error| blocked(error.to_string()))?;
+                from = admin.catalog().state().trimmed_before_offset(route.lane).0;
+                if source.iter().any(|batch| batch.offset == offset && from < batch.next_offset) {
+                    return Ok(Verdict::Mismatch(offset));
+                }
+            }
         }
         // Only a lane's last page is short.
         budget.spend(if from < range.end { PAGE_BYTES } else { 0 });

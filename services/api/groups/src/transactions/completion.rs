@@ -40,7 +40,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(200);
 /// that a leader election causes no warning.
 const COMPLETION_FAILURES_BEFORE_WARNING: u32 = 25;
 
-/// The coordinator was deposed, its role or its table has changed, or a shard was restored.
+/// The coordinator was deposed, its role or its table has changed, a shard was restored, or a stream has moved.
 struct Interrupted;
 
 /// An attempt to complete a transaction in one role.
@@ -56,6 +56,14 @@ struct Completion<'a> {
     role: Role,
     /// A later restore may lose the markers that this attempt has written.
     last_shard_restore: u32,
+    /// A stream's move can retire the shard in which this attempt waits for a marker to be mirrored.
+    generations: Vec<u32>,
+}
+
+fn generations_of(catalog: &Catalog, transaction: &v1::StoredTransaction) -> Vec<u32> {
+    let generation =
+        |lane: &v1::Lane| catalog.stream(StreamId(lane.stream_id)).map_or(0, |row| row.generation());
+    transaction.lanes.iter().map(generation).collect()
 }
 
 /// Completes a transaction whose outcome (commit or abort) is decided. If this node loses leadership, or the tenant's
@@ -83,6 +91,7 @@ pub(super) fn complete_transaction(
                     revision,
                     role,
                     last_shard_restore,
+                    generations: generations_of(&manager.catalog().state(), transaction),
                 };
                 if role == Role::Outdated
                     || completion.is_replaced()
@@ -286,6 +295,12 @@ impl Completion<'_> {
             }
             match step().await {
                 Ok(result) => return Ok(result),
+                Err(_)
+                    if generations_of(&self.manager.catalog().state(), self.transaction)
+                        != self.generations =>
+                {
+                    break;
+                }
                 Err(error) if attempt == COMPLETION_FAILURES_BEFORE_WARNING => {
                     tracing::warn!(transactional_id = self.key.1.as_str(), %error, "failed to end a transaction; readers are blocked until a retry succeeds");
                 }

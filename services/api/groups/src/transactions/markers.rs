@@ -32,6 +32,14 @@ pub(super) async fn write_marker(
     let Some(row) = catalog.stream(lane.stream) else {
         return manager.check_knows_stream(&catalog, lane.stream).map(|()| None);
     };
+    // A stream leaves a region only while no transaction is open in its lanes. It may have returned since.
+    if row.custodian(lane.origin) != lane.origin {
+        Box::pin(manager.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT))
+            .await
+            .map_err(|_| manager.not_ready_error())?;
+        let is_current = manager.catalog().state().active_generation(row.id).number == row.generation();
+        return if is_current { Ok(None) } else { Err(manager.not_ready_error()) };
+    }
     let is_covered = catalog.domain_of(lane.stream).is_some();
     let ack_policy = AckPolicy { min_regions: 1, deadline: Instant::now() + MARKER_WRITE_TIMEOUT };
     let number = marker.transaction_number;

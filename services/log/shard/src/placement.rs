@@ -39,6 +39,11 @@ pub trait ShardPlacementView: Send + Sync + 'static {
         true
     }
 
+    /// Whether a pending move takes the stream out of the shard's region, which then accepts no new events of it.
+    fn is_leaving_stream(&self, _shard: ShardId, _stream: StreamId) -> bool {
+        false
+    }
+
     /// Whether the shard may still append transaction markers, state rows and events of system streams.
     fn accepts_internal_writes(&self, _shard: ShardId) -> bool {
         true
@@ -62,6 +67,12 @@ pub trait ShardPlacementView: Send + Sync + 'static {
 
     fn era(&self, _lane: Lane) -> LaneEra {
         LaneEra::default()
+    }
+
+    /// Returns the lane's era, and the number in its shard's era fence, which can be higher after a move.
+    fn era_and_fence(&self, lane: Lane) -> (LaneEra, u32) {
+        let era = self.era(lane);
+        (era, era.number)
     }
 
     /// Whether a restore of the lane's shard may have lost acknowledged batches.

@@ -51,6 +51,10 @@ impl ShardPlacementView for CatalogBackedPlacement {
         shard_accepts_write(&self.0.state(), shard, ShardWriteKind::UserEvents)
     }
 
+    fn is_leaving_stream(&self, shard: ShardId, stream: StreamId) -> bool {
+        self.0.state().is_leaving_stream(stream, shard.origin.region)
+    }
+
     fn accepts_internal_writes(&self, shard: ShardId) -> bool {
         shard_accepts_write(&self.0.state(), shard, ShardWriteKind::Internal)
     }
@@ -73,8 +77,13 @@ impl ShardPlacementView for CatalogBackedPlacement {
     }
 
     fn era(&self, lane: Lane) -> LaneEra {
+        self.era_and_fence(lane).0
+    }
+
+    fn era_and_fence(&self, lane: Lane) -> (LaneEra, u32) {
         let catalog = self.0.state();
-        LaneEra { number: catalog.era_of(lane), is_restoring: catalog.is_restoring(lane.stream) }
+        let era = LaneEra { number: catalog.era_of(lane), is_restoring: catalog.is_restoring(lane.stream) };
+        (era, catalog.fence_era_of(lane))
     }
 
     fn may_have_lost_batches(&self, lane: Lane) -> bool {

@@ -117,7 +117,8 @@ impl ShardTaskState {
     /// Returns the era of a batch's lane, unless a restore forbids the batch. Appends the era's fence if it is missing.
     pub(super) fn enter_era(&mut self, publish: &ShardPublishRequest) -> Result<LaneEra, PublishRejection> {
         let (stream, partition, shard) = (publish.stream, publish.partition, self.task.shard);
-        let era = self.task.placement.era(Lane { stream, partition, origin: shard.origin });
+        let (era, fence) =
+            self.task.placement.era_and_fence(Lane { stream, partition, origin: shard.origin });
         if !era.is_restoring && publish.position.is_some_and(|position| position.original_hlc.is_some()) {
             return Err(PublishRejection::NotLeader);
         }
@@ -128,12 +129,12 @@ impl ShardTaskState {
             return Err(PublishRejection::StreamRestoring);
         }
         let fenced_era = self.barriers.fenced_eras.get(&stream).copied().unwrap_or(0);
-        if era.number < fenced_era {
+        if fence < fenced_era {
             return Err(PublishRejection::NotLeader);
         }
-        if era.number > fenced_era {
+        if fence > fenced_era {
             let is_from_backup = publish.position.is_some_and(|position| position.original_hlc.is_some());
-            self.append_era_fence(stream, era.number, is_from_backup);
+            self.append_era_fence(stream, fence, is_from_backup);
         }
         Ok(era)
     }

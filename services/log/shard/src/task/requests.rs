@@ -346,7 +346,9 @@ impl ShardTaskState {
                 || lane.partition == ORDER_PARTITION
                 || is_marker(&publish.batch)
         };
-        if placement.accepts_events(shard) || (is_internal() && placement.accepts_internal_writes(shard)) {
+        let accepts_events =
+            placement.accepts_events(shard) && !placement.is_leaving_stream(shard, lane.stream);
+        if accepts_events || (is_internal() && placement.accepts_internal_writes(shard)) {
             let home_revision = (home_revision > 0).then_some(home_revision);
             let input = ReplicaInput::PublishInContext(
                 publish,

@@ -1,5 +1,8 @@
 //! Tests the copy of a lane into another shard, and the switch to it.
 
+mod contents;
+mod deletion;
+
 use std::sync::Arc;
 
 use meridian_shard::{
@@ -12,9 +15,9 @@ use meridian_types::generation::Generation;
 use meridian_types::{Lane, LeaderEpoch, LogEnd, Offset, ProducerId, ShardId, StreamId, TenantId};
 
 use crate::cleaner::clean_until;
+use crate::former_replica::run_process;
 use crate::node::{
     LOCAL_ORIGIN, MIRROR_SHARD, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard,
-    runtime,
 };
 
 const TENANT: TenantId = TenantId::DEFAULT;
@@ -44,14 +47,19 @@ impl ShardPlacementView for MovedPlacement {
     }
 }
 
-fn run(node: &mut SimNode, test: impl AsyncFnOnce(&NodeProcess, [ShardHandle; 2])) {
-    let process = runtime().block_on(async {
-        let process = node.start().expect("the disk should work");
+fn run<T>(node: &mut SimNode, test: impl AsyncFnOnce(&NodeProcess, [ShardHandle; 2]) -> T) -> T {
+    run_process(node, async |process| {
         assert!(process.wait_ready().await);
-        test(&process, [0, 1].map(|no| process.host.get(local_shard(no)).unwrap())).await;
-        process
-    });
-    node.shut_down(process);
+        let shards = [0, 1].map(|no| process.host.get(local_shard(no)).unwrap());
+        for shard in &shards {
+            shard
+                .watch_progress()
+                .wait_for(|progress| progress.applied_seq == progress.appended_seq)
+                .await
+                .unwrap();
+        }
+        test(process, shards).await
+    })
 }
 
 async fn applied(shard: &ShardHandle, ack: PublishAck) {
@@ -62,6 +70,26 @@ async fn copy(shard: &ShardHandle, target: Lane, frames: &[Frame]) -> Result<(),
     let received = frames.iter().map(|frame| Frame::parse(frame.to_bytes()).unwrap()).collect();
     applied(shard, shard.begin_copy(target, received).await.unwrap().await.unwrap()?).await;
     Ok(())
+}
+
+/// Returns a lane of shard 1, and its copy for shard 0.
+fn lane_and_copy() -> (Lane, Lane) {
+    let lane = Lane { stream: STREAM, partition: partition_in_shard(1), origin: LOCAL_ORIGIN };
+    (lane, target_generation().stored_lane(lane))
+}
+
+fn stored_frames(process: &NodeProcess, stored: Lane) -> Vec<Frame> {
+    process.host.reader().frames_to_copy(stored, Offset::ZERO, usize::MAX).unwrap()
+}
+
+/// Publishes ten batches of two events, and returns their frames.
+async fn fill_source(process: &NodeProcess, source: &ShardHandle) -> Vec<Frame> {
+    let (lane, _) = lane_and_copy();
+    for batch in 0..10 {
+        applied(source, source.publish(build_publish(lane.partition, 2 * batch, 2, 1_000)).await.unwrap())
+            .await;
+    }
+    stored_frames(process, lane)
 }
 
 #[test]
@@ -99,7 +127,10 @@ fn moved_lane_keeps_offsets_times_gaps_and_producers() {
         let producers = reader.list_producers(lane, ProducerId(0), 9).unwrap().into_iter();
         let mut rows: Vec<_> = producers.map(|(id, state)| state.into_copied_row(stored, id)).collect();
         rows.extend(reader.copied_totals_row(stored, published_bytes).unwrap());
-        target.store_state_rows(TENANT, StateRow::encode_all(&rows)).await.unwrap();
+        let store =
+            |revision: u64| target.store_copied_rows(TENANT, STREAM, revision, StateRow::encode_all(&rows));
+        assert_eq!(store(1).await, Err(PublishRejection::NotLeader.into()), "another attempt's rows");
+        store(0).await.unwrap();
         source.store_state_rows(TENANT, StateRow::encode_all(&[copy_fence_row(STREAM, 1)])).await.unwrap();
     });
     run(&mut node, async |_, [source, _]| {
@@ -134,6 +165,8 @@ fn moved_lane_keeps_offsets_times_gaps_and_producers() {
             "stops at the gap"
         );
         assert_eq!(reader.list_producers(lane, ProducerId(0), 9).unwrap()[0].1.batches.len(), 4);
+        let delayed = gap_frame(TENANT, lane, Offset(8)..Offset(9), originals[3].header.hlc);
+        assert_eq!(copy(&target, stored, &[delayed]).await, Err(PublishRejection::InvalidPosition));
         for sequence in [0, 2, 4, 6, 8] {
             let ack = target.publish(batch(sequence)).await.unwrap();
             assert_eq!(

@@ -8,6 +8,7 @@ mod digests;
 mod disk_pressure;
 mod eras;
 mod erase;
+mod former_replica;
 mod host;
 mod log_compaction;
 mod moved_home;

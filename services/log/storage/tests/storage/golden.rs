@@ -13,7 +13,7 @@ use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, ReleasedFiles, volume_file_name};
 use meridian_storage::{
-    ChainHash, Disk, DiskIdentity, DroppedFrameRun, EpochPromise, Frame, FrameHeader, FrameKind,
+    ChainHash, CopySource, Disk, DiskIdentity, DroppedFrameRun, EpochPromise, Frame, FrameHeader, FrameKind,
     SavedTailStore, SimDisk, Volume, VolumeConfig, VolumeEntry,
 };
 use meridian_types::{
@@ -110,6 +110,34 @@ fn compacted_frame_encoding_is_stable() {
     assert_eq!(Frame::parse(read_golden("frame_compacted").into()).unwrap(), frame);
     assert_eq!(frame.header.original(), original.header);
     assert!(frame.directly_follows(ChainHash([0xee; 16])) && !frame.directly_follows(ChainHash::GENESIS));
+}
+
+#[test]
+fn copied_frame_encoding_is_stable() {
+    for (name, is_gap) in [("frame_copied", false), ("frame_gap", true)] {
+        let Frame { mut header, payload } = Frame::parse(read_golden("frame_extended").into()).unwrap();
+        header.extension.source = Some(CopySource {
+            hlc: Hlc(0x1112_1314_1516_1718),
+            origin: Origin::from_u32(0x2122_2324),
+            is_gap,
+        });
+        let frame = Frame::build(header, ChainHash([0xee; 16]), if is_gap { Bytes::new() } else { payload });
+        let bytes = frame.to_bytes();
+        assert_golden(name, &bytes);
+        assert_eq!(Frame::parse(bytes.clone()).unwrap(), frame);
+        // Releases 0.1 to 0.3 check this CRC and then reject the version, so they do not take the frame for a torn write.
+        assert_eq!(bytes[84..88], meridian_types::checksum::crc32c(&bytes[..84]).to_le_bytes());
+        assert_eq!(bytes[1], 4);
+        let compacted = Frame::parse(frame.compacted("part".into()).unwrap().to_bytes()).unwrap();
+        assert_eq!(compacted.header.original(), frame.header);
+        for position in 0..frame.header.encoded_len() {
+            let mut damaged = bytes.to_vec();
+            damaged[position] ^= 1;
+            assert!(
+                FrameHeader::decode(&damaged).is_err() && FrameHeader::decode(&bytes[..position]).is_err()
+            );
+        }
+    }
 }
 
 #[test]

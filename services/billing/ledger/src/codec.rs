@@ -41,6 +41,8 @@ pub(crate) struct LedgerDecoder<'a> {
     remaining_bytes: &'a [u8],
     /// The archive to which decoded references point.
     pub archive: &'a LedgerArchive,
+    /// Whether the input has snapshot format 2, which lacks the fields for stream moves.
+    pub is_format_2: bool,
     /// Principal names, which rows share.
     interned_principal_names: BTreeSet<Arc<str>>,
 }
@@ -48,7 +50,17 @@ pub(crate) struct LedgerDecoder<'a> {
 impl<'a> LedgerDecoder<'a> {
     /// Decodes a value that fills `remaining_bytes`.
     pub fn restore_all<T: Persist>(remaining_bytes: &'a [u8], archive: &'a LedgerArchive) -> Option<T> {
-        let mut input = Self { remaining_bytes, archive, interned_principal_names: BTreeSet::new() };
+        Self::restore_snapshot(remaining_bytes, archive, false)
+    }
+
+    /// Like [`Self::restore_all`], for either format of a snapshot. Archive records are the same in both.
+    pub fn restore_snapshot<T: Persist>(
+        remaining_bytes: &'a [u8],
+        archive: &'a LedgerArchive,
+        is_format_2: bool,
+    ) -> Option<T> {
+        let mut input =
+            Self { remaining_bytes, archive, is_format_2, interned_principal_names: BTreeSet::new() };
         T::restore(&mut input).filter(|_| input.remaining_bytes.is_empty())
     }
 
@@ -95,20 +107,32 @@ fn estimated_b_tree_bytes<Entry>(length: usize) -> usize {
         * estimated_allocation_bytes(B_TREE_NODE_CAPACITY * size_of::<Entry>())
 }
 
-/// Implements [`Persist`] for a struct. Omitting a field is a compile error.
+/// Implements [`Persist`] for a struct. Omitting a field is a compile error. The fields of the second list have their
+/// default values in format 2.
 macro_rules! persist_struct {
-    ($type:ty { $($field:tt),+ $(,)? }) => {
+    ($type:ty { $($field:tt),+ $(,)? } $(since_format_3 { $($added:ident),+ })?) => {
         impl $crate::codec::Persist for $type {
             fn persist(&self, out: &mut Vec<u8>) {
                 $($crate::codec::Persist::persist(&self.$field, out);)+
+                $($($crate::codec::Persist::persist(&self.$added, out);)+)?
             }
 
             fn restore(input: &mut $crate::codec::LedgerDecoder<'_>) -> Option<Self> {
-                Some(Self { $($field: $crate::codec::Persist::restore(input)?),+ })
+                Some(Self {
+                    $($field: $crate::codec::Persist::restore(input)?,)+
+                    $($($added: match input.is_format_2 {
+                        true => Default::default(),
+                        false => $crate::codec::Persist::restore(input)?,
+                    },)+)?
+                })
             }
 
             fn heap_bytes(&self) -> usize {
-                [$($crate::codec::Persist::heap_bytes(&self.$field)),+].iter().sum()
+                let sizes = [
+                    $($crate::codec::Persist::heap_bytes(&self.$field),)+
+                    $($($crate::codec::Persist::heap_bytes(&self.$added),)+)?
+                ];
+                sizes.iter().sum()
             }
         }
     };

@@ -384,14 +384,13 @@ persist_struct!(BillingHistory {
     stream_names,
     live_streams,
     stream_regions,
-    departures,
     lifecycle_events,
     organisations,
     rate_cards,
     invoices,
     invoice_index_by_number,
     invoice_indexes_by_organisation,
-});
+} since_format_3 { departures });
 
 impl Persist for RateCardVersion {
     fn persist(&self, out: &mut Vec<u8>) {

@@ -41,10 +41,11 @@ pub(crate) struct LaneReadingState {
     /// When `stored_bytes` last changed. A later change is never dated before this time, which keeps the lane's stored
     /// bytes from being negative at any point in its history.
     pub stored_bytes_changed_at: Timestamp,
-    /// Like `stored_bytes`, but also counts readings that arrive before the record of a stream's return to the region.
-    pub reported_bytes: [u64; 2],
-    /// The stream's generation, and the version of the scan.
-    scan_version: (u32, UsageScanVersion),
+    /// The stored bytes of a reading that has arrived before the record of the stream's return to the region.
+    pub unbilled_bytes: Option<[u64; 2]>,
+    /// The stream's generation, which orders scans before their version does.
+    generation: u32,
+    scan_version: UsageScanVersion,
     /// The highest tier version among the readings of `scan_version`.
     tier_version: u64,
     /// Total bytes copied from other regions to fill gaps.
@@ -52,23 +53,35 @@ pub(crate) struct LaneReadingState {
 }
 
 impl LaneReadingState {
+    pub fn reported_bytes(&self) -> [u64; 2] {
+        self.unbilled_bytes.unwrap_or(self.stored_bytes)
+    }
+
+    /// A region that has erased a stream counts its filled bytes from 0. Call before the reading is applied.
+    pub fn restart_filled_bytes_if_erased(&mut self, reading: &v1::LaneReading) {
+        if reading.generation > self.generation && reading.filled_bytes < self.filled_bytes {
+            self.filled_bytes = 0;
+        }
+    }
+
     /// Returns the lane's stored bytes after `reading`. Call before [`LaneReadingState::advance_to_reading`].
     pub fn stored_bytes_after_reading(
         &mut self,
         reading: &v1::LaneReading,
         scan_version: UsageScanVersion,
     ) -> [u64; 2] {
-        let scan_version = (reading.generation, scan_version);
-        if scan_version < self.scan_version {
-            return self.reported_bytes;
+        let order = (reading.generation, scan_version).cmp(&(self.generation, self.scan_version));
+        if order.is_lt() {
+            return self.reported_bytes();
         }
-        if scan_version > self.scan_version || reading.bytes > self.appended_bytes {
-            (self.scan_version, self.tier_version) = (scan_version, reading.tier_version);
+        if order.is_gt() || reading.bytes > self.appended_bytes {
+            (self.generation, self.scan_version, self.tier_version) =
+                (reading.generation, scan_version, reading.tier_version);
             return [reading.kept_bytes, reading.tiered_bytes];
         }
         // Without new frames, the local bytes can only shrink. Without a change to the tier, the tiered bytes can only
         // grow, through eviction. Other values come from an earlier scan and are ignored.
-        let [local_bytes, tiered_bytes] = self.reported_bytes;
+        let [local_bytes, tiered_bytes] = self.reported_bytes();
         let tiered_bytes = match reading.tier_version.cmp(&self.tier_version) {
             Ordering::Less => tiered_bytes,
             Ordering::Equal => tiered_bytes.max(reading.tiered_bytes),
@@ -80,6 +93,9 @@ impl LaneReadingState {
 
     /// Advances the total of filled bytes to `reading`, and returns its growth.
     pub fn advance_filled_bytes(&mut self, reading: &v1::LaneReading) -> u64 {
+        if reading.generation < self.generation {
+            return 0;
+        }
         let new_bytes = reading.filled_bytes.saturating_sub(self.filled_bytes);
         self.filled_bytes += new_bytes;
         new_bytes
@@ -115,8 +131,7 @@ persist_struct!(LaneReadingState {
     is_appended_bytes_estimated,
     stored_bytes,
     stored_bytes_changed_at,
-    reported_bytes,
     scan_version,
     tier_version,
     filled_bytes,
-});
+} since_format_3 { unbilled_bytes, generation });

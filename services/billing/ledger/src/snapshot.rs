@@ -19,14 +19,14 @@ use crate::ledger::Ledger;
 
 const MAGIC: &[u8] = b"MERLEDGR";
 /// The version of the snapshot and its archive. Increment it when the encoding or the effect of a frame changes.
-pub const SNAPSHOT_FORMAT_VERSION: u32 = 2;
+pub const SNAPSHOT_FORMAT_VERSION: u32 = 3;
 
 /// The reason that a snapshot cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     #[error("the snapshot is corrupt")]
     Corrupt,
-    #[error("the snapshot has format {0}, but this release reads format {SNAPSHOT_FORMAT_VERSION}")]
+    #[error("the snapshot has format {0}, but this release reads formats 2 to {SNAPSHOT_FORMAT_VERSION}")]
     UnsupportedFormat(u32),
     #[error("the snapshot was written by {0}")]
     DifferentStreamOrRelease(String),
@@ -66,13 +66,13 @@ impl Ledger {
         let header = snapshot.strip_prefix(MAGIC).and_then(<[u8]>::split_first_chunk::<4>);
         let (format, rest) = header.ok_or(SnapshotError::Corrupt)?;
         let format = u32::from_le_bytes(*format);
-        if format != SNAPSHOT_FORMAT_VERSION {
+        if !(2..=SNAPSHOT_FORMAT_VERSION).contains(&format) {
             return Err(SnapshotError::UnsupportedFormat(format));
         }
         let (snapshot_source, marker, ledger): (String, Archived<v1::UsageCut>, Self) = rest
             .split_first_chunk::<8>()
             .filter(|(checksum, body)| u64::from_le_bytes(**checksum) == xxh3_64(body))
-            .and_then(|(_, body)| LedgerDecoder::restore_all(body, archive))
+            .and_then(|(_, body)| LedgerDecoder::restore_snapshot(body, archive, format == 2))
             .ok_or(SnapshotError::Corrupt)?;
         if snapshot_source != source {
             return Err(SnapshotError::DifferentStreamOrRelease(snapshot_source));

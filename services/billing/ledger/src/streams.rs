@@ -250,8 +250,11 @@ impl UsageByStream {
             first_offset: lane_marks.end_offset,
             end_offset: Offset(reading.end),
         };
+        if stream.deleted_at.is_some() || stream.return_count > 0 {
+            lane_marks.restart_filled_bytes_if_erased(reading);
+        }
         let stored_bytes = lane_marks.stored_bytes_after_reading(reading, scan.scan_version);
-        lane_marks.reported_bytes = stored_bytes;
+        lane_marks.unbilled_bytes = stream.deleted_at.map(|_| stored_bytes);
         let (new_bytes, unfetched_bytes) =
             lane_marks.advance_to_reading(reading, posting.recording_times.gauge_change_at);
         let filled_bytes = lane_marks.advance_filled_bytes(reading);
@@ -328,7 +331,7 @@ impl UsageByStream {
                 (stream.created_at, stream.deleted_at) = (Some(returned_at), None);
                 posting.add_gauge_change(tenant, GaugeMeter::Streams, 1, returned_at);
                 for (lane, state) in stream.lanes.clone() {
-                    stream.set_stored_bytes(tenant, lane, state.reported_bytes, returned_at, posting);
+                    stream.set_stored_bytes(tenant, lane, state.reported_bytes(), returned_at, posting);
                 }
             }
             (false, None, None) => {
@@ -526,14 +529,8 @@ impl UsageByStream {
 persist_struct!(PrincipalUsage { ingress_bytes, egress_bytes, request_count });
 persist_struct!(StreamMonthUsage { ingress_bytes, transfer_bytes, storage_changes, usage_by_principal });
 persist_struct!(StreamUsage {
-    lanes,
-    created_at,
-    deleted_at,
-    earlier_lifetimes,
-    return_count,
-    usage_by_month,
-    ingress_comparison
-});
+    lanes, created_at, deleted_at, usage_by_month, ingress_comparison
+} since_format_3 { earlier_lifetimes, return_count });
 persist_struct!(StreamUsageTable { rows, index_by_key, keys });
 persist_struct!(UsageByStream {
     usage_table,

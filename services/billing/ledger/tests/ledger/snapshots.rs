@@ -114,10 +114,10 @@ fn sample_files() -> (Vec<u8>, Vec<u8>) {
 
 /// The fixture has two lines: the snapshot and the archive. `MERIDIAN_GOLDEN=write` rewrites it.
 #[test]
-fn format_2_matches_fixture() {
+fn format_3_matches_fixture() {
     let to_hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let (snapshot, archive) = sample_files();
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ledger/snapshot-2.hex");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/ledger/snapshot-3.hex");
     let text = format!("{}\n{}\n", to_hex(&snapshot), to_hex(&archive));
     if std::env::var_os("MERIDIAN_GOLDEN").is_some_and(|value| value == "write") {
         std::fs::write(path, &text).unwrap();
@@ -125,12 +125,23 @@ fn format_2_matches_fixture() {
     assert_eq!(text, std::fs::read_to_string(path).unwrap(), "increment SNAPSHOT_FORMAT_VERSION");
 }
 
+fn from_hex(hex: &str) -> Vec<u8> {
+    (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+}
+
+#[test]
+fn format_2_is_still_readable() {
+    let files: Vec<Vec<u8>> = include_str!("snapshot-2.hex").lines().map(from_hex).collect();
+    let archive = archive_of(&files[1]);
+    let mut ledger = Ledger::from_snapshot(&files[0], SOURCE, &archive).unwrap();
+    save_and_restore(&mut ledger, &archive);
+    assert_same_results(&ledger, &sample_ledger(Ledger::default()), months_from_march(6));
+}
+
 /// A node uses no snapshot of another release, and builds its ledger from the frames instead.
 #[test]
 fn format_1_is_not_mistaken_for_the_current_format() {
-    let hex = include_str!("snapshot-1.hex").lines().next().unwrap();
-    let snapshot: Vec<u8> =
-        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect();
+    let snapshot = from_hex(include_str!("snapshot-1.hex").lines().next().unwrap());
     assert_eq!(
         Ledger::from_snapshot(&snapshot, SOURCE, &archive_of(&[])).err(),
         Some(SnapshotError::UnsupportedFormat(1))
@@ -177,7 +188,7 @@ fn rejects_corrupt_and_foreign_snapshots() {
         assert!(restore(&changed, SOURCE, &archive).is_some(), "byte {index}");
         assert_eq!(restore(&snapshot[..index], SOURCE, &archive), Some(SnapshotError::Corrupt));
     }
-    assert_eq!(restore(b"MERLEDGR\x03\0\0\0", SOURCE, &archive), Some(SnapshotError::UnsupportedFormat(3)));
+    assert_eq!(restore(b"MERLEDGR\x04\0\0\0", SOURCE, &archive), Some(SnapshotError::UnsupportedFormat(4)));
     assert_eq!(
         restore(&snapshot, "another cluster", &archive),
         Some(SnapshotError::DifferentStreamOrRelease(SOURCE.into()))

@@ -47,3 +47,19 @@ fn returning_stream_is_billed_again_despite_early_readings_and_repeated_frames()
     assert_eq!(ledger.month_total(US, Streams, MARCH_START_MS), 15);
     ledger.check_invariants();
 }
+
+#[test]
+fn returning_region_is_billed_for_filling_its_bucket_again() {
+    let filled = |generation, filled_bytes| {
+        readings_frame(
+            US,
+            MARCH_START_MS,
+            &[v1::LaneReading { generation, filled_bytes, ..lane_reading(1, 9, 9, 9) }],
+        )
+    };
+    let mut ledger = TestLedger::with_defaults();
+    ledger.write(US, [life(0, false, 0), filled(0, 50), life(10, true, 0), life(30, false, 1)]);
+    ledger.write(US, [filled(2, 20), filled(0, 50), filled(2, 30), filled(3, 30)]);
+    assert_eq!(ledger.month_total(US, Transfer, MARCH_START_MS), 80);
+    ledger.check_invariants();
+}

@@ -50,7 +50,7 @@ impl<'a> TierEdit<'a> {
         let mut catalog = context.current_catalog().await?;
         let mut row =
             catalog.tier_or_empty(catalog.stream(stream).ok_or(TierError::Conflict)?, context.region());
-        if row.version == 0 {
+        if catalog.tiers().get(stream, context.region()).is_none() {
             // The row precedes the first object, so that deleting the stream erases that object.
             commit_row(context, &row, &row).await?;
             catalog = context.current_catalog().await?;

@@ -144,6 +144,7 @@ impl ClientServers {
         tasks.spawn(run_queue_resumer(groups.clone()));
         tasks.spawn(run_home_follower(groups.clone()));
         tasks.spawn(run_tenant_mover(groups.clone()));
+        tasks.spawn(meridian_groups::restriction::run_state_encryption(groups.clone()));
         tasks.spawn(run_group_compaction(groups.clone()));
         tasks.spawn(run_quota_sync(billing.metering_service().clone()));
         tasks.spawn(billing.metering_service().clone().run_metering());

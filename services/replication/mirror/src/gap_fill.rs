@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_shard::{ReplicaProgress, ShardHandle};
-use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
+use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
 use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
 use meridian_wire::v1;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -45,6 +45,9 @@ pub trait DroppedFramesHandler: Send + Sync + 'static {
 
     /// Whether any events in this range of deleted frames are worth requesting from other nodes.
     fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedFrameRun) -> BoxFuture<'_, bool>;
+
+    /// Reports the frames with which a stream's move has skipped offsets, before the mirror appends them.
+    fn report_gap_frames(&self, headers: Vec<FrameHeader>) -> BoxFuture<'_, ()>;
 
     /// Reports that the mirror has skipped a range of deleted frames. `unreachable_regions` could not be asked for
     /// them.
@@ -118,6 +121,9 @@ impl GapFillWorkers {
 
     /// Passes frames to the mirror for appending under leader epoch `epoch`. Returns false once the node is stopping.
     pub async fn append(&mut self, mirror: &ShardHandle, epoch: LeaderEpoch, frames: Vec<Frame>) -> bool {
+        if let Some(filler) = &self.filler {
+            filler.report_gap_frames(&frames).await;
+        }
         let is_busy = |worker: &GapFillWorker| Arc::strong_count(&worker.in_flight_token) > 1;
         let has_backlog = self.workers.get(&mirror.id).is_some_and(is_busy);
         let Some(filler) = self.filler.as_ref().filter(|_| has_backlog || frames.iter().any(may_leave_gap))
@@ -180,6 +186,14 @@ impl MissingFramesCache {
 }
 
 impl GapFiller {
+    async fn report_gap_frames(&self, frames: &[Frame]) {
+        let headers: Vec<FrameHeader> =
+            frames.iter().filter(|frame| frame.header.is_gap()).map(|frame| frame.header).collect();
+        if !headers.is_empty() {
+            self.dropped_frames_handler.report_gap_frames(headers).await;
+        }
+    }
+
     /// Appends frames in order. If this node stops leading the mirror, the remaining frames are discarded and the link
     /// fetches them again.
     async fn append_in_order(
@@ -285,7 +299,7 @@ impl GapFiller {
         let Some(mut session) = session else { return FrameQueryOutcome::Unreachable };
         let outcome = fetch_and_append_missing_frames(
             &mut session,
-            &self.bandwidth_meter,
+            self,
             mirror,
             epoch,
             progress,
@@ -319,7 +333,7 @@ impl GapFiller {
 /// Fetches the frames after the mirror's end, up to `last_seq`, from one node and appends them.
 async fn fetch_and_append_missing_frames(
     session: &mut LinkSession,
-    meter: &BandwidthMeter,
+    filler: &GapFiller,
     mirror: &ShardHandle,
     epoch: LeaderEpoch,
     progress: &ReplicaProgress,
@@ -348,7 +362,7 @@ async fn fetch_and_append_missing_frames(
         match response {
             In::Frames(message) => {
                 let received_bytes = message.frames.len() as u64;
-                meter.charge(wire_bytes(&message), true).await;
+                filler.bandwidth_meter.charge(wire_bytes(&message), true).await;
                 let Ok(mut frames) = split_frames(message.frames, message.count) else {
                     return delivered_or(FrameQueryOutcome::Unreachable);
                 };
@@ -368,6 +382,7 @@ async fn fetch_and_append_missing_frames(
                         consecutive_frames.push(frame);
                     }
                 }
+                filler.report_gap_frames(&consecutive_frames).await;
                 let is_appended = consecutive_frames.is_empty()
                     || mirror.append_mirrored(epoch, consecutive_frames).await
                         && wait_until_frame_appended(&mut mirror.watch_progress(), epoch, next_seq.prev())

@@ -46,8 +46,7 @@ impl EvictionLimits {
     /// Returns the limits for each uploaded lane. Empty unless the stream is tiered in this region.
     pub fn of_stream(&self, catalog: &Catalog, stream: StreamId) -> BTreeMap<Lane, LaneEviction> {
         let (region, mut evictions) = (self.local_origin.region, BTreeMap::new());
-        // Eviction must not overtake a move's copy. The limits would also be wrong for its target shards.
-        if !self.is_bucket_verified.load(Ordering::Relaxed) || catalog.moves().is_copying(stream) {
+        if !self.is_bucket_verified.load(Ordering::Relaxed) {
             return evictions;
         }
         let Some(tier) = catalog.tiers().get(stream, region) else { return evictions };
@@ -125,7 +124,7 @@ mod tests {
     use meridian_types::{RegionId, Seq};
 
     use super::*;
-    use crate::tests_support::{TIERED_LANE, build_tiered_catalog, region_name, upload};
+    use crate::tests_support::{TIERED_LANE, build_tiered_catalog, region_name, restrict, upload};
 
     #[test]
     fn origin_and_mirrors_wait_for_regions_without_a_bucket() {
@@ -151,5 +150,7 @@ mod tests {
         upload(&mut catalog, 3, 0..0);
         assert_eq!(max_seqs(&catalog), [u64::MAX; 2]);
         assert_eq!(eu.plan_survey(&catalog), None);
+        restrict(&mut catalog, &["eu"]);
+        assert_eq!(max_seqs(&catalog), [u64::MAX; 2], "a stalled move must not fill the disks");
     }
 }

@@ -14,7 +14,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, RegionRow, RetentionPolicy};
 use meridian_mirror::DroppedFramesHandler;
 use meridian_shard::{EarlyDeletion, LogReader, ReadError};
-use meridian_storage::{DroppedFrameRun, DroppedLaneSummary};
+use meridian_storage::{DroppedFrameRun, DroppedLaneSummary, FrameHeader};
 use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
@@ -90,6 +90,10 @@ impl GapStatus {
 /// Returns the parts of a gap that still matter and that the region's bucket does not fill, each with its status. A
 /// part is either wholly in the buckets of other regions, or not at all.
 pub fn unfilled_gaps(gap: &Gap, state: &Catalog, region: RegionId, now: Timestamp) -> Vec<(Gap, GapStatus)> {
+    // A move can take the stream away from the region, or be cancelled before it arrives.
+    if state.stream(gap.lane.stream).is_some_and(|row| !state.may_store_shard(region, row.first_shard())) {
+        return Vec::new();
+    }
     let missing = subtract_ranges(Some(gap.offsets()), &tiered_or_expired_ranges(state, gap.lane, region));
     let elsewhere = ranges_tiered_elsewhere(state, gap.lane, region);
     let mut parts =
@@ -183,6 +187,44 @@ fn lane_of_needed_copy(state: &Catalog, stored: Lane, dropped: &DroppedLaneSumma
         let unknown = Generation { number, custodians: Vec::new() };
         target.map_or(unknown, |pending| pending.target.to_generation()).logical_lane(stored)
     })
+}
+
+/// Returns the evicted events that a move's gap frame skips, if `region` gets the stream's history from that copy.
+fn evicted_before_move(
+    header: &FrameHeader,
+    state: &Catalog,
+    region: &RegionRow,
+    now: Timestamp,
+) -> Option<Gap> {
+    let (lane, generation) = (header.lane(), header.partition.generation());
+    let row = state.stream(lane.stream)?;
+    let has_source = generation > row.generation() && state.may_store_shard(region.id, row.first_shard());
+    if !header.is_gap() || has_source || generation < row.generation() || lane.partition == ORDER_PARTITION {
+        return None;
+    }
+    let gap = Gap {
+        lane,
+        start_offset: header.previous_end(),
+        end_offset: header.next_offset(),
+        skipped_at: now,
+        newest_event_received_at: header.received_hlc().time(),
+        unreachable_regions: Vec::new(),
+        cause: GapCause::NeverReceived,
+    };
+    evicted_history(&gap, state, region, now)
+}
+
+/// Records the evicted events that the gap frames among `headers` skip. Must precede their append, because readers
+/// would take an unrecorded prefix for expired.
+pub async fn record_gap_frames(region: &Region, state: &Catalog, headers: Vec<FrameHeader>, now: Timestamp) {
+    let Some(row) = state.region_by_name(&region.0.identity.region) else { return };
+    let gaps: Vec<Gap> =
+        headers.iter().filter_map(|header| evicted_before_move(header, state, row, now)).collect();
+    if !gaps.is_empty() {
+        region.0.broadcast(&Word::Gaps(gaps::gaps_to_wire(&gaps)));
+        let region = region.clone();
+        let _ = tokio::task::spawn_blocking(move || region.gaps().add(gaps)).await;
+    }
 }
 
 fn never_received_gap(lane: Lane, start_offset: Offset, dropped: &DroppedLaneSummary, now: Timestamp) -> Gap {
@@ -406,6 +448,11 @@ impl DroppedFramesHandler for GapRecorder {
         .boxed()
     }
 
+    fn report_gap_frames(&self, headers: Vec<FrameHeader>) -> BoxFuture<'_, ()> {
+        async move { record_gap_frames(&self.region, &self.catalog.state(), headers, self.clock.now()).await }
+            .boxed()
+    }
+
     fn report_skipped_frames(
         &self,
         shard: ShardId,
@@ -424,7 +471,9 @@ mod tests {
     use meridian_types::{Cursor, Hlc, NodeId, Origin, Partition, StreamId, StreamName, TenantId};
 
     use super::*;
-    use crate::tests_support::{TIERED_LANE, build_catalog, build_tiered_catalog, region_name, upload};
+    use crate::tests_support::{
+        TIERED_LANE, build_catalog, build_tiered_catalog, region_name, restrict, switch, upload,
+    };
 
     const DAY_MS: u64 = 24 * 3_600_000;
 
@@ -455,6 +504,29 @@ mod tests {
         assert_eq!(parts(&state), [(0..10, Expired), (30..50, WithinRetention)]);
         upload(&mut state, 2, 0..60);
         assert_eq!(parts(&state), []);
+    }
+
+    #[test]
+    fn returning_region_records_the_evicted_prefix_and_reports_it_after_the_switch() {
+        let mut state = build_tiered_catalog();
+        upload(&mut state, 1, 10..90);
+        restrict(&mut state, &["us"]);
+        switch(&mut state);
+        restrict(&mut state, &["us", "eu"]);
+        let mut header =
+            meridian_shard::gap_frame(TenantId::DEFAULT, TIERED_LANE, Offset(0)..Offset(50), Hlc(1)).header;
+        let target = state.moves().get(TIERED_LANE.stream).unwrap().target.to_generation();
+        header.partition = target.stored_lane(TIERED_LANE).partition;
+        let recorded = |state: &Catalog, id| {
+            evicted_before_move(&header, state, state.region(RegionId(id)).unwrap(), Timestamp(30))
+        };
+        let gap = recorded(&state, 2).unwrap();
+        assert_eq!((gap.offsets(), recorded(&state, 1)), (Offset(10)..Offset(50), None));
+        assert!(unfilled_gaps(&gap, &state, RegionId(2), Timestamp(30)).is_empty());
+        switch(&mut state);
+        assert_eq!(recorded(&state, 2).as_ref(), Some(&gap), "a restored region mirrors the copy later");
+        let unfilled = unfilled_gaps(&gap, &state, RegionId(2), Timestamp(30));
+        assert_eq!(unfilled, [(gap, GapStatus::WithinRetention)]);
     }
 
     #[test]

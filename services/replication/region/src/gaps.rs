@@ -1,8 +1,8 @@
 //! Stores the region's list of gaps: ranges of events that the region never received, or dropped early because a disk
 //! was full. Every node stores the whole list and shares it with the others.
 //!
-//! The list is saved to a file, so that it outlives restarts and index rebuilds. Only [`GapRegistry::remove_expired`]
-//! removes a gap.
+//! The list is saved to a file, so that it outlives restarts and index rebuilds. A gap is removed only when it
+//! expires, or when a stream's move has filled it.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -10,6 +10,8 @@ use std::sync::OnceLock;
 use meridian_types::{Lane, Offset, RegionName, Timestamp};
 use meridian_wire::{Message as _, v1};
 use parking_lot::Mutex;
+
+use crate::tier_coverage::subtract_ranges;
 
 /// A blocking callback that persists the encoded list of gaps, to be passed to [`GapRegistry::open`] at the next start.
 pub type SaveGapsCallback = Box<dyn Fn(&[u8]) + Send + Sync>;
@@ -178,6 +180,23 @@ impl GapRegistry {
         }
     }
 
+    /// Removes offsets that the region has received after all. Blocks until the list is saved.
+    pub fn remove_filled(&self, lane: Lane, filled: std::ops::Range<Offset>) {
+        let mut stored_gaps = self.gaps.lock();
+        let gaps = stored_gaps.range((lane, Offset::ZERO)..(lane, filled.end)).map(|(_, gap)| gap.clone());
+        for gap in Vec::from_iter(gaps) {
+            stored_gaps.remove(&(lane, gap.start_offset));
+            for part in subtract_ranges(Some(gap.offsets()), std::slice::from_ref(&filled)) {
+                let rest = Gap { start_offset: part.start, end_offset: part.end, ..gap.clone() };
+                stored_gaps
+                    .entry((lane, part.start))
+                    .and_modify(|other| other.merge(rest.clone()))
+                    .or_insert(rest);
+            }
+        }
+        self.save_gaps(&stored_gaps);
+    }
+
     /// Returns all gaps, ordered by lane.
     pub fn all_gaps(&self) -> Vec<Gap> {
         self.gaps.lock().values().cloned().collect()
@@ -286,5 +305,16 @@ mod tests {
         let damaged_registry = GapRegistry::default();
         damaged_registry.open(&[0xff; 7], Box::new(|_| {}));
         assert!(damaged_registry.all_gaps().is_empty());
+    }
+
+    #[test]
+    fn filled_offsets_split_a_gap() {
+        let registry = GapRegistry::default();
+        registry.add(vec![make_gap(1, 0, 10, 7), make_gap(1, 20, 50, 8), make_gap(2, 20, 50, 9)]);
+        registry.remove_filled(registry.all_gaps()[0].lane, Offset(30)..Offset(40));
+        assert_eq!(
+            summarise_gaps(&registry),
+            [(1, 0, 10, 7), (1, 20, 30, 8), (1, 40, 50, 8), (2, 20, 50, 9)]
+        );
     }
 }

@@ -84,7 +84,7 @@ pub use catalog_shards::CatalogBackedShardCatalog;
 pub use config::RegionConfig;
 pub use convert::{forward_result_from_wire, forward_result_to_wire, publish_from_wire, publish_to_wire};
 pub use eviction_limits::EvictionLimits;
-pub use gap_recorder::{GapRecorder, GapStatus, unfilled_gaps};
+pub use gap_recorder::{GapRecorder, GapStatus, record_gap_frames, unfilled_gaps};
 pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_region_restored;
@@ -100,11 +100,12 @@ pub use operator_changes::PlacementChangeError;
 pub use presence::NodeLiveness;
 pub use region::{LeaderLocation, Region};
 pub use region_restore::{RegionRestoreError, run_region_restores, seal_region};
-pub use replica_barrier::wait_for_committed_frames;
+pub use replica_barrier::find_lagging_replicas;
 pub use schemas::MirroredSchemas;
 pub use server::RegionServer;
 pub use shard_restore::{
-    KnownEndsLookup, ShardRestoreError, ShardRestoreMode, restore_shards, run_shard_restores,
+    KnownEndsLookup, ShardRestoreError, ShardRestoreMode, adopted_lanes_in_shard, restore_shards,
+    run_shard_restores,
 };
 pub use sources::{remote_nodes_lookup, repair_sources};
 pub use split_brain::announce_cluster_to_founders;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_mirror::{join_frames, split_frames};
-use meridian_shard::LogCopy;
+use meridian_shard::{LogCopy, LogReader, ReadError, gap_frame};
 use meridian_storage::Frame;
-use meridian_types::{LeaderEpoch, LogEnd, LogEpoch, NodeId, RegionName, Seq, ShardId};
+use meridian_types::{Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, RegionName, Seq, ShardId};
 use meridian_wire::v1;
 use meridian_wire::v1::region_service_client::RegionServiceClient;
 use tonic::Status;
@@ -95,14 +95,58 @@ pub(crate) async fn read_remote_log(
     shard: ShardId,
     from_seq: Seq,
 ) -> Option<Vec<Frame>> {
-    let hello = Some(region.0.identity.to_hello());
-    let request = v1::ReadLogFramesRequest { hello, shard: Some(shard.into()), from_seq: from_seq.0 };
+    let request = v1::ReadLogFramesRequest { from_seq: from_seq.0, ..Default::default() };
+    let frames = request_frames(region, cluster, node, shard, request).await?;
+    let first = frames.first()?.header;
+    (first.seq..=first.last_seq()).contains(&from_seq).then_some(frames)
+}
+
+/// Reads the frames that continue a lane at `from`: its next batches, or one gap frame. Empty at the lane's end.
+pub(crate) async fn read_remote_lane(
+    region: &Region,
+    cluster: &ClusterAccess,
+    node: NodeId,
+    shard: ShardId,
+    lane: Lane,
+    from: Offset,
+) -> Option<Vec<Frame>> {
+    let request =
+        v1::ReadLogFramesRequest { lane: Some(lane.into()), from_offset: from.0, ..Default::default() };
+    request_frames(region, cluster, node, shard, request).await
+}
+
+async fn request_frames(
+    region: &Region,
+    cluster: &ClusterAccess,
+    node: NodeId,
+    shard: ShardId,
+    mut request: v1::ReadLogFramesRequest,
+) -> Option<Vec<Frame>> {
+    (request.hello, request.shard) = (Some(region.0.identity.to_hello()), Some(shard.into()));
     let mut client = client(cluster, node)?;
     let response =
         tokio::time::timeout(READ_TIMEOUT, client.read_log_frames(request)).await.ok()?.ok()?.into_inner();
-    let frames = split_frames(response.frames, response.count).ok()?;
-    let first = frames.first()?.header;
-    (first.seq..=first.last_seq()).contains(&from_seq).then_some(frames)
+    if response.count == 0 { Some(Vec::new()) } else { split_frames(response.frames, response.count).ok() }
+}
+
+fn read_lane(reader: &LogReader, shard: ShardId, lane: Lane, from: Offset) -> Result<Vec<Frame>, ReadError> {
+    let stored = reader.stored_lane(lane);
+    let Some(state) = reader.stored().lane_state(stored)?.filter(|state| state.shard == shard) else {
+        return Ok(Vec::new());
+    };
+    let frames = reader.frames_to_copy(stored, from, MAX_BYTES_PER_READ)?;
+    let (start, hlc) = match frames.first() {
+        Some(first) => (first.header.previous_end(), first.header.event_hlc()),
+        None => (Offset(state.end_offset.0.saturating_sub(state.trailing_hole_len)), state.last_hlc),
+    };
+    Ok(if from < start { vec![gap_frame(state.tenant, lane, from..start, hlc)] } else { frames })
+}
+
+/// Where a read of a shard's frames starts.
+#[derive(Clone, Copy)]
+pub(crate) enum ReadStart {
+    Log(Seq),
+    Lane(Lane, Offset),
 }
 
 pub(crate) async fn wait_for_catalog_revision(region: &Region, catalog_revision: u64) -> Result<(), Status> {
@@ -150,7 +194,7 @@ pub(crate) async fn read_local_log(
     region: &Region,
     peer_region: &str,
     shard: ShardId,
-    from_seq: Seq,
+    start: ReadStart,
 ) -> Result<v1::ReadLogFramesResponse, Status> {
     let peer_region = RegionName::new(peer_region)
         .ok()
@@ -160,12 +204,15 @@ pub(crate) async fn read_local_log(
         })?;
     let reader =
         region.0.shard_host.get().ok_or_else(|| Status::unavailable("this node is starting"))?.reader();
-    let mut frames =
-        tokio::task::spawn_blocking(move || reader.read_log_frames(shard, from_seq, MAX_BYTES_PER_READ))
-            .await
-            .map_err(|error| Status::unavailable(error.to_string()))?
-            .map_err(|error| Status::data_loss(error.to_string()))?;
-    if let Some(limit) = region.0.shard_catalog.history_limit(&peer_region) {
+    let read = move || match start {
+        ReadStart::Log(seq) => reader.read_log_frames(shard, seq, MAX_BYTES_PER_READ),
+        ReadStart::Lane(lane, offset) => read_lane(&reader, shard, lane, offset),
+    };
+    let mut frames = tokio::task::spawn_blocking(read)
+        .await
+        .map_err(|error| Status::unavailable(error.to_string()))?
+        .map_err(|error| Status::data_loss(error.to_string()))?;
+    if let (ReadStart::Log(_), Some(limit)) = (start, region.0.shard_catalog.history_limit(&peer_region)) {
         frames = limit.replace_excluded_frames(frames);
     }
     Ok(v1::ReadLogFramesResponse { frames: join_frames(&frames), count: frames.len() as u32 })

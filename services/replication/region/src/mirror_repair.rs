@@ -28,7 +28,7 @@ use v1::mirror_repair::Phase;
 use self::effects::describe_effects;
 use self::evicted::EvictedEvents;
 pub use self::evicted::{RemoteBatch, RemoteLaneReader};
-use self::selection::{is_committed_in_one_history, select_batches};
+use self::selection::{is_committed_in_one_history, repaired_lane, select_batches};
 use crate::batch_outcome::BatchOutcome;
 use crate::divergence::compare_logs;
 use crate::inputs::ClusterAccess;
@@ -338,10 +338,8 @@ impl MirrorRepairer<'_> {
             repair.starts_era = true;
             return if self.is_dry_run { Ok(()) } else { self.begin_restore(shard).await };
         }
-        // A copied frame counts only once its move has ended, because its source is then deleted.
         frames.retain(|(Frame { header, .. }, _)| {
-            header.kind != FrameKind::Events
-                || catalog.active_generation(header.stream).number == header.partition.generation()
+            header.kind != FrameKind::Events || repaired_lane(&catalog, header.stored_lane()).is_some()
         });
         let new_row = |id| {
             let (stream, home_region) =

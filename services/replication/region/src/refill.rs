@@ -8,8 +8,8 @@ use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::DroppedFramesHandler as _;
 use meridian_mirror::is_compacted_checkpoint;
 use meridian_shard::{LogCopy, RefillError, RefillStep, ShardHandle};
-use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
-use meridian_types::{LeaderEpoch, NodeId, Seq};
+use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
+use meridian_types::{Lane, LeaderEpoch, NodeId, Seq};
 
 use crate::divergence::checkpoint_has_diverged;
 use crate::gap_recorder::GapRecorder;
@@ -34,6 +34,8 @@ pub enum RefillFailure {
         "node {0} cannot supply frame {1}, and no other node has it; start the node, or replace it to abandon its data"
     )]
     SourceFailed(NodeId, Seq),
+    #[error("node {0} cannot supply its copy of lane {1}; start the node, or replace it to abandon its data")]
+    LaneSourceFailed(NodeId, Lane),
 }
 
 /// A node that has the log up to `last_seq`, and the frames that were read from it but not used yet.
@@ -183,6 +185,8 @@ impl Refill<'_> {
             {
                 gaps.report_skipped_frames(shard, run, Vec::new()).await;
             }
+            let headers = frames.iter().map(|frame| frame.header).filter(FrameHeader::is_gap).collect();
+            gaps.report_gap_frames(headers).await;
             match self.append(frames).await {
                 Ok(()) => self.wait_until_applied(last_seq).await?,
                 Err(RefillError::Diverged) => {

@@ -8,7 +8,7 @@ use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::DurableMark;
 use meridian_shard::{PublishError, PublishRejection, ShardHost, ShardPublishRequest, ShardTotals};
 use meridian_storage::index::LaneDeletion;
-use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId, ShardNo};
+use meridian_types::{Lane, LeaderEpoch, NodeId, Offset, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ use crate::elections;
 use crate::gaps;
 use crate::inputs::AgentEvent;
 use crate::load_sampler::load_report_from_wire;
-use crate::log_copies::{describe_local_logs, read_local_log};
+use crate::log_copies::{ReadStart, describe_local_logs, read_local_log};
 use crate::majority_starts::list_local_expiries;
 use crate::mirror_rewind::{inspect_local_log, rewind_local_mirrors};
 use crate::peer_connection::GRPC_STREAMS_PER_PEER;
@@ -91,7 +91,11 @@ impl v1::region_service_server::RegionService for RegionServer {
         self.0.validate_cluster_peer(&hello, &extensions)?;
         let shard = convert::shard_from_wire(request.shard.as_ref())
             .map_err(|DecodeError(reason)| Status::invalid_argument(reason))?;
-        read_local_log(&self.0, &hello.region, shard, Seq(request.from_seq.max(1))).await.map(Response::new)
+        let start = match request.lane.as_ref().map(Lane::try_from).transpose().map_err(ApiError::from)? {
+            Some(lane) => ReadStart::Lane(lane, Offset(request.from_offset)),
+            None => ReadStart::Log(Seq(request.from_seq.max(1))),
+        };
+        read_local_log(&self.0, &hello.region, shard, start).await.map(Response::new)
     }
 
     async fn list_saved_tails(

@@ -3,6 +3,7 @@
 //! [`restore_shards`] only records the decision. Each shard's restorer then does the work in the background, and repeats
 //! it after any failure.
 
+mod adopted_lanes;
 mod lost_events;
 mod new_era;
 mod plan;
@@ -19,6 +20,8 @@ use meridian_types::{LeaderEpoch, NodeId, Origin, SetVersion, ShardId, listed};
 use meridian_wire::v1;
 use parking_lot::Mutex;
 
+pub use self::adopted_lanes::adopted_lanes_in_shard;
+use self::adopted_lanes::{append_marker, recover_adopted_lanes};
 pub use self::lost_events::KnownEndsLookup;
 use self::lost_events::add_lost_events_markers;
 use self::new_era::{describe_risks, plan_new_era};
@@ -348,7 +351,7 @@ async fn refill_and_lead(
         copy.end.seq = copy.committed_seq;
         is_kept &= leader != node;
     }
-    Box::pin(refill.run(copies, false)).await?;
+    Box::pin(refill.run(copies.clone(), false)).await?;
     if shard.origin == origin {
         refill.apply(RefillStep::SettleTail { is_kept }).await?;
         let known_ends = if is_intact {
@@ -358,16 +361,22 @@ async fn refill_and_lead(
         };
         let (catalog, reader, now) = (cluster.catalog.state(), host.reader(), cluster.clock.now());
         if shard_accepts_write(&catalog, shard, ShardWriteKind::Internal) {
+            Box::pin(recover_adopted_lanes(&refill, &reader, &copies)).await?;
             let plan = tokio::task::spawn_blocking(move || {
-                let mut step = plan_new_era(&catalog, &reader, shard, now)?;
+                let (mut step, mut adopted) = (plan_new_era(&catalog, &reader, shard, now)?, Vec::new());
                 if let RefillStep::OpenEra { markers, .. } = &mut step {
                     add_lost_events_markers(&catalog, &reader, known_ends, markers)?;
+                    adopted.extend(markers.extract_if(.., |marker| marker.lane.origin != origin));
                     markers.iter_mut().for_each(|marker| marker.lane = reader.stored_lane(marker.lane));
                 }
-                Ok::<_, ReadError>(step)
+                Ok::<_, ReadError>((step, adopted))
             });
-            let step = plan.await.map_err(|_| RefillFailure::Replica(RefillError::Interrupted))??;
+            let (step, adopted) =
+                plan.await.map_err(|_| RefillFailure::Replica(RefillError::Interrupted))??;
             refill.apply(step).await?;
+            for marker in adopted {
+                append_marker(&refill, &host.reader(), marker).await?;
+            }
             refill.pad_to(used_seq).await?;
         }
     }

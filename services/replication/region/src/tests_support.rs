@@ -3,14 +3,15 @@
 use std::ops::Range;
 
 use meridian_metadata::catalog::{
-    BootstrapCluster, Catalog, CatalogChange, Command, CreateStream, MAX_FEATURE_LEVEL, NodeRow, RegionRow,
-    StreamSettings, TenantKey, TierChange, TierLane,
+    BootstrapCluster, Catalog, CatalogChange, Command, CreateStream, MAX_FEATURE_LEVEL, MoveChange, NodeRow,
+    RegionRow, StreamSettings, TenantKey, TierChange, TierLane, UpdateStream,
 };
 use meridian_types::settings::{LocalRetention, Setting as _};
 use meridian_types::{
     ClusterUuid, DiskUuid, Lane, NodeId, Offset, Origin, Partition, RegionId, RegionName, StreamId,
     StreamName, TenantId, Timestamp,
 };
+use meridian_wire::v1;
 
 pub fn region_name(region: &str) -> RegionName {
     RegionName::new(region).unwrap()
@@ -77,4 +78,25 @@ pub fn upload(catalog: &mut Catalog, region: u16, offsets: Range<u64>) {
     for change in changes {
         catalog.apply(Command::new(Timestamp(1), change)).unwrap();
     }
+}
+
+/// Starts to move the stream of [`TIERED_LANE`] to `regions`.
+pub fn restrict(catalog: &mut Catalog, regions: &[&str]) {
+    let row = catalog.stream(TIERED_LANE.stream).unwrap().clone();
+    let regions = regions.iter().map(|name| region_name(name)).collect();
+    let settings = StreamSettings { regions, ..row.settings.clone() };
+    let update = UpdateStream { id: row.id, settings, expected_version: None };
+    catalog.apply(Command::new(Timestamp(1), CatalogChange::UpdateStream(update))).unwrap();
+    assert!(catalog.moves().is_copying(row.id));
+}
+
+/// Ends that move.
+pub fn switch(catalog: &mut Catalog) {
+    let stream = TIERED_LANE.stream;
+    let command = |change| Command::new(Timestamp(1), CatalogChange::from_move_change(stream, change));
+    let generation = catalog.target_row(stream).unwrap().generation();
+    catalog.apply(command(MoveChange::BeginSwitch(generation))).unwrap();
+    let end = v1::CatalogEndSwitch { revision: catalog.homes().write_revision(stream), ..Default::default() };
+    catalog.apply(command(MoveChange::EndSwitch(end))).unwrap();
+    assert_eq!(catalog.active_generation(stream).number, generation);
 }

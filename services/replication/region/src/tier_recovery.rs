@@ -3,6 +3,7 @@
 //! Their frames cannot be rebuilt. The log gets a marker for lost events instead, whose hole the bucket fills.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use futures::future::BoxFuture;
 use meridian_batch::{BatchView, TransactionMarker, epoch_for_home_revision, with_offset_and_epoch};
@@ -178,6 +179,21 @@ pub fn record_recovery_gaps(region: &Region, catalog: &Catalog, now: Timestamp) 
     Ok(())
 }
 
+fn is_loss_marker(frame: &Frame) -> bool {
+    let marker = BatchView::new(&frame.payload).ok().and_then(|view| TransactionMarker::from_batch(&view));
+    marker == Some(TransactionMarker::LOST_EVENTS)
+}
+
+/// Returns the offsets that a gap frame or a marker for lost events skips, and that a bucket may hold.
+pub fn missing_offsets(frame: &Frame) -> Option<Range<Offset>> {
+    let header = &frame.header;
+    if header.is_gap() {
+        return Some(header.previous_end()..header.next_offset());
+    }
+    (header.extension.hole_len > 0 && is_loss_marker(frame))
+        .then(|| header.previous_end()..header.base_offset)
+}
+
 /// A marker for lost events is always the last batch of its era.
 fn loss_marker_ending_era(
     reader: &LogReader,
@@ -191,11 +207,7 @@ fn loss_marker_ending_era(
     if reader.header_at_offset(lane, last)?.is_none_or(|header| header.extension.hole_len == 0) {
         return Ok(None);
     }
-    let frame = reader.lane_frames(lane, last, 1)?.frames.into_iter().find(|frame| {
-        let marker =
-            BatchView::new(&frame.payload).ok().and_then(|view| TransactionMarker::from_batch(&view));
-        marker == Some(TransactionMarker::LOST_EVENTS)
-    });
+    let frame = reader.lane_frames(lane, last, 1)?.frames.into_iter().find(is_loss_marker);
     Ok(frame.map(|frame| frame.header))
 }
 

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix, written_parts};
 use meridian_metadata::catalog::lanes_in_shard;
 use meridian_reads::log_ends::scan_rows;
-use meridian_region::KnownEndsLookup;
+use meridian_region::{KnownEndsLookup, adopted_lanes_in_shard};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Origin, Partition, ShardId, StreamId, TenantId};
 
@@ -23,14 +23,16 @@ async fn find_known_ends(admin: Admin, shard: ShardId) -> Result<BTreeMap<Lane, 
     let (mut ends, mut tenants, mut lookups) = (BTreeMap::<Lane, Offset>::new(), BTreeSet::new(), Vec::new());
     for stream in catalog.streams() {
         let Some(home) = catalog.homes().home_of_any_stream(stream.id) else { continue };
-        let lanes = lanes_in_shard(&catalog, stream, shard);
+        let mut lanes = adopted_lanes_in_shard(&catalog, stream, shard);
+        lanes.retain(|lane| lane.partition != ORDER_PARTITION);
+        lanes.extend(lanes_in_shard(&catalog, stream, shard));
         let is_mirrored =
             catalog.domain_of(stream.id).is_some() && !catalog.restores().is_at_risk(stream.tenant, shard);
         if lanes.is_empty() || is_mirrored || catalog.is_restoring(stream.id) {
             continue;
         }
         if !home.is_ordered() {
-            ends.extend(lanes.into_iter().map(|lane| (lane, home.ordered_end(lane.partition, origin))));
+            ends.extend(lanes.into_iter().map(|lane| (lane, home.ordered_end(lane.partition, lane.origin))));
             if tenants.insert(stream.tenant) {
                 lookups.push(committed_ends(admin.clone(), origin, stream.tenant).boxed());
             }
@@ -46,10 +48,7 @@ async fn find_known_ends(admin: Admin, shard: ShardId) -> Result<BTreeMap<Lane, 
     }
     let tiers = catalog.event_storing_regions().flat_map(|region| catalog.tiers().in_region(region.id));
     for lane in tiers.filter(|tier| !catalog.is_restoring(tier.stream)).flat_map(|tier| tier.lanes.keys()) {
-        if lane.partition != ORDER_PARTITION
-            && lane.origin == origin
-            && catalog.shard_of(*lane) == Some(shard)
-        {
+        if lane.partition != ORDER_PARTITION && catalog.shard_of(*lane) == Some(shard) {
             // The restorer decides whether the tier continues the lane.
             ends.entry(*lane).or_default();
         }

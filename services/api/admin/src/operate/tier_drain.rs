@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use meridian_metadata::catalog::{Catalog, ShardSetMembership};
+use meridian_metadata::catalog::{Catalog, ShardSetMembership, TierLane};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_region::Gap;
 use meridian_region::tier_coverage::{
@@ -13,7 +13,7 @@ use meridian_region::tier_coverage::{
 };
 use meridian_shard::expired_prefixes;
 use meridian_types::home::ORDER_PARTITION;
-use meridian_types::{Lane, NodeId, Offset, RegionId, ShardId, TenantId, counted};
+use meridian_types::{Lane, NodeId, Offset, RegionId, ShardId, ShardNo, TenantId, counted};
 use meridian_wire::{ApiError, v1};
 
 use crate::admin::Admin;
@@ -125,41 +125,30 @@ impl TierGaps {
     }
 }
 
-/// Checks that a move loses no event of a lane when it erases the buckets of the regions that it excludes. `copied` has
-/// the offsets that the move has copied from disks.
-///
-/// # Errors
-/// Says what the move waits for.
-pub(crate) fn check_move_keeps_tiered_events(
-    catalog: &Catalog,
-    lane: Lane,
-    copied: &[Range<Offset>],
-) -> Result<(), String> {
-    let Some(target) = catalog.moves().get(lane.stream).map(|pending| pending.target_set()) else {
-        return Ok(());
-    };
-    let (staying, leaving): (Vec<_>, Vec<_>) =
-        catalog.event_storing_regions().partition(|row| catalog.may_store_shard(row.id, target));
+/// Returns the ranges of a lane that no bucket holds once its stream has moved to the shard set `target`, but that one may
+/// hold now. They can overlap.
+pub(crate) fn ranges_erased_by_move(catalog: &Catalog, lane: Lane, target: ShardNo) -> Vec<Range<Offset>> {
+    let (staying, leaving): (Vec<RegionId>, Vec<RegionId>) = catalog
+        .event_storing_regions()
+        .map(|row| row.id)
+        .partition(|id| catalog.may_store_shard(*id, target));
+    let mut erased = Vec::new();
     for region in leaving {
-        let trimmed = Offset::ZERO..catalog.trimmed_before_offset(lane);
-        let mut sole =
-            subtract_ranges(subtract_ranges(tiered_ranges(catalog, lane, region.id), &[trimmed]), copied);
-        for other in &staying {
-            let covered = match retains_less_history(catalog, other.id, region.id, lane) {
-                true => tiered_ranges(catalog, lane, other.id),
-                false => tiered_or_expired_ranges(catalog, lane, other.id),
+        let Some(tier) = catalog.tiers().lane(lane, region) else { continue };
+        // Merged gaps contain events too.
+        let gaps = if tier.gaps.len() < TierLane::MAX_GAPS { &tier.gaps[..] } else { &[] };
+        let start = tier.start.max(tier.expired_before).max(catalog.trimmed_before_offset(lane));
+        let mut sole = subtract_ranges(Some(start..tier.end), gaps);
+        for &other in &staying {
+            let covered = match retains_less_history(catalog, other, region, lane) {
+                true => tiered_ranges(catalog, lane, other),
+                false => tiered_or_expired_ranges(catalog, lane, other),
             };
             sole = subtract_ranges(sole, &covered);
         }
-        if let Some(range) = sole.first() {
-            return Err(format!(
-                "only the bucket of region {} has offset {} of lane {lane}; keep that region until another region's \
-                 bucket has copied its events (see `meridian gap list`)",
-                region.name, range.start
-            ));
-        }
+        erased.extend(sole);
     }
-    Ok(())
+    erased
 }
 
 /// Returns whether region `other` is configured to keep less of the lane's history than `region`. If not, their start

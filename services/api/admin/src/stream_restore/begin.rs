@@ -20,6 +20,14 @@ pub(crate) async fn begin_restore(
     let source = flatten_chain(request.source.unwrap_or_default());
     let mut restore = current_restore(admin, stream.id).await?;
     if restore.phase() == RestorePhase::Unspecified {
+        // The batches would reach the regions that the move excludes.
+        if admin.catalog().state().moves().get(stream.id).is_some() {
+            let message = format!(
+                "cannot restore stream {} while it moves to other shards; wait for the move, or cancel it",
+                stream.name
+            );
+            return Err(ApiError::new(Reason::CatalogRefused, message));
+        }
         // This first check only spares a stream that is in use from the fence.
         check_nothing_published(admin, &stream, &source).await?;
         enter_phase(admin, &restore, RestorePhase::Fenced, Some(source.clone())).await?;

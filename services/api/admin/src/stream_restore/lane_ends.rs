@@ -55,7 +55,7 @@ fn era_to_fence(admin: &Admin, stream: StreamId, shard: ShardId) -> Option<u32> 
     let lane = (0..row.settings.partitions)
         .map(|no| Lane { stream, partition: Partition(no), origin: shard.origin })
         .find(|lane| catalog.shard_of(*lane) == Some(shard))?;
-    Some(catalog.era_of(lane))
+    Some(catalog.fence_era_of(lane))
 }
 
 /// Waits until the leader's log is applied. The era fence stops a later leader whose catalog lacks the restore.

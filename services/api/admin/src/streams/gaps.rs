@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use meridian_region::tier_recovery::record_recovery_gaps;
 use meridian_region::{Gap, GapCause, GapStatus};
+use meridian_storage::index::TransactionStatus;
 use meridian_types::StreamId;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
@@ -14,12 +15,16 @@ use tokio::time::MissedTickBehavior;
 use crate::admin::Admin;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::remote_ranges::RemoteOffsetRange;
+use meridian_reads::routed_read::read_lane_in_region;
 use meridian_transport::metrics::RegionLabel;
 use meridian_transport::pages::PageCapacity;
 
 const MAX_PAGE_SIZE: usize = 10_000;
 /// How often other regions are queried for missing events.
 const GAP_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Limits the bytes that one poll reads to find out whether moves have filled gaps.
+const MAX_FILL_CHECK_BYTES: usize = 256 << 20;
+const BYTES_PER_READ: usize = 1 << 20;
 
 impl Admin {
     /// Lists the gaps in those of a tenant's streams that the caller may see.
@@ -67,6 +72,34 @@ impl Admin {
         Ok(page)
     }
 
+    /// Shortens the gaps of moved streams, because a move's copy has the events of every region.
+    async fn remove_filled_gaps(&self) {
+        let (catalog, mut read_bytes) = (self.catalog().state(), 0);
+        for (Gap { lane, start_offset, end_offset, cause, .. }, _) in self.reads().active_gaps() {
+            if cause != GapCause::NeverReceived || catalog.active_generation(lane.stream).number == 0 {
+                continue;
+            }
+            let (mut end, mut max_bytes) = (start_offset, 1);
+            while end < end_offset && read_bytes < MAX_FILL_CHECK_BYTES {
+                let (from, read) =
+                    (end, Box::pin(read_lane_in_region(self.reads(), lane, end, max_bytes)).await);
+                for batch in read.map(|(batches, _)| batches).unwrap_or_default() {
+                    if batch.previous_end() <= end && batch.transaction_status != TransactionStatus::Unknown {
+                        (end, read_bytes) = (batch.next_offset(), read_bytes + batch.batch.len());
+                    }
+                }
+                if end <= from {
+                    break;
+                }
+                max_bytes = BYTES_PER_READ;
+            }
+            if start_offset < end {
+                let (region, filled) = (self.region().clone(), start_offset..end.min(end_offset));
+                let _ = tokio::task::spawn_blocking(move || region.gaps().remove_filled(lane, filled)).await;
+            }
+        }
+    }
+
     /// Periodically checks which regions hold the events that are missing in this region's gaps. The check repeats
     /// because an unreachable region may come back. Never returns.
     pub async fn poll_regions_storing_gaps(self) {
@@ -81,6 +114,7 @@ impl Admin {
             {
                 tracing::debug!(%error, "cannot look for gaps after a restore; retrying");
             }
+            self.remove_filled_gaps().await;
             let mut gaps_by_stream: BTreeMap<StreamId, Vec<Gap>> = BTreeMap::new();
             for (gap, _) in self.reads().active_gaps() {
                 gaps_by_stream.entry(gap.lane.stream).or_default().push(gap);

@@ -3,6 +3,8 @@
 //! The volume is read before the catalog, and a node evicts only what its catalog lists. An eviction during the read
 //! therefore shows as a gap or an unknown outcome that the row covers.
 
+use std::ops::Range;
+
 use meridian_segments::BLOCK_BYTES;
 use meridian_storage::index::TransactionStatus;
 use meridian_types::{Lane, Offset, Timestamp};
@@ -79,6 +81,32 @@ pub(crate) async fn complete_read(
         }
         ExplainedLosses::find(reads, lane.stream).await?.check(lane, missing)?;
         is_catalog_checked = true;
+    }
+}
+
+/// Returns the first consecutive batches that the region's bucket has among `offsets`. Applies no trim, cut or quarantine.
+///
+/// # Errors
+/// The bucket is unavailable, or an object is damaged.
+pub async fn read_bucket(
+    reads: &ReadRouter,
+    lane: Lane,
+    offsets: Range<Offset>,
+    max_bytes: usize,
+) -> Result<Vec<LaneBatch>, ApiError> {
+    loop {
+        let tiered = TieredLane::open(reads, &reads.catalog().state(), lane, offsets.start, offsets.end)?;
+        let Some(tiered) = tiered else { return Ok(Vec::new()) };
+        match tiered.read(offsets.start, offsets.end, max_bytes).await {
+            Ok(batches) if batches.is_empty() => return Ok(batches),
+            Ok(batches) => {
+                return Ok(clip(batches, offsets.end)
+                    .into_iter()
+                    .filter(|batch| batch.event_count > 0)
+                    .collect());
+            }
+            Err(error) => tiered.retry_if_replaced(offsets.start, Timestamp(0), error)?,
+        }
     }
 }
 

@@ -16,6 +16,7 @@ use meridian_types::{Hlc, Lane, NodeId, Offset, RegionId, Seq, StreamId};
 use meridian_wire::{ApiError, v1};
 use v1::mirror_repair::Phase;
 
+use super::selection::repaired_lane;
 use super::spanning::{
     first_open_offset, must_publish, replay_batch, replay_loss, track_producer, undecided_producers,
 };
@@ -237,7 +238,7 @@ impl EvictedEvents<'_> {
         Ok(frames)
     }
 
-    /// Returns the tiered lanes of the checkpoints, each with the end of its missing offsets and a header for its frames.
+    /// Returns the tiered lanes of checkpoints and gap frames, each with the end of its missing offsets and a header.
     /// A mirror's stored transactions count too, because their first batches may be evicted.
     fn tiered_lanes(
         &self,
@@ -253,17 +254,17 @@ impl EvictedEvents<'_> {
                 let header = FrameHeader { seq: Seq::ZERO, ..frame.header };
                 lanes.entry(header.lane()).or_insert((Offset::ZERO, header));
             }
+            if frame.header.is_gap() {
+                let header = FrameHeader { seq: Seq::ZERO, extension: Default::default(), ..frame.header };
+                let (end, _) = lanes.entry(header.lane()).or_insert((Offset::ZERO, header));
+                *end = header.next_offset().max(*end);
+            }
             let Ok(run) = DroppedFrameRun::from_checkpoint(frame) else { continue };
             for (stream, partition, dropped) in run.lanes() {
                 let (kind, tenant) = (FrameKind::Events, dropped.tenant);
                 let stored = Lane { stream, partition, origin: frame.header.origin };
-                let Some(Lane { partition, origin, .. }) =
-                    self.catalog.active_generation(stream).logical_lane(stored)
-                else {
-                    continue;
-                };
-                let header =
-                    FrameHeader { kind, origin, seq: Seq::ZERO, tenant, stream, partition, ..frame.header };
+                let Some(Lane { partition, .. }) = repaired_lane(self.catalog, stored) else { continue };
+                let header = FrameHeader { kind, seq: Seq::ZERO, tenant, stream, partition, ..frame.header };
                 let (end, _) = lanes.entry(header.lane()).or_insert((Offset::ZERO, header));
                 *end = dropped.deleted_end.max(*end);
             }

@@ -22,6 +22,12 @@ pub(super) fn is_committed_in_one_history(mirror: BatchOutcome, origin: BatchOut
     }
 }
 
+/// Returns the logical lane of a stored lane whose diverged events must be published again. The active generation has the
+/// events of all others, and the shard's restore has copied the adopted lanes back.
+pub(super) fn repaired_lane(catalog: &Catalog, stored: Lane) -> Option<Lane> {
+    catalog.active_generation(stored.stream).logical_lane(stored).filter(|lane| lane.origin == stored.origin)
+}
+
 /// Replaces each compacted frame with its runs of consecutive events, because a sparse batch cannot be published.
 pub(super) fn split_compacted_frames(
     frames: Vec<(Frame, BatchOutcome)>,
@@ -111,7 +117,7 @@ pub(super) fn select_batches(
             for (stream, partition, summary) in run.lanes() {
                 // Like aborted events, compacted ones are no loss.
                 let stored = Lane { stream, partition, origin: header.origin };
-                let Some(lane) = catalog.active_generation(stream).logical_lane(stored) else { continue };
+                let Some(lane) = repaired_lane(catalog, stored) else { continue };
                 let events = is_copied(lane, summary.deleted_end).then_some((0, BatchOutcome::Aborted));
                 record(lane, summary.end_offset, events);
             }
@@ -195,5 +201,19 @@ mod tests {
         );
         let [row] = &repair.lanes[..] else { panic!("{repair:?}") };
         assert_eq!((row.mirror_events, row.origin_events, row.has_deleted_events), (1, 2, true));
+    }
+
+    #[test]
+    fn publishes_neither_replaced_copies_nor_adopted_lanes() {
+        use crate::tests_support::{TIERED_LANE, build_tiered_catalog, restrict, switch};
+        let mut catalog = build_tiered_catalog();
+        restrict(&mut catalog, &["eu"]);
+        let target = catalog.moves().get(TIERED_LANE.stream).unwrap().target.to_generation();
+        let adopted = target.stored_lane(TIERED_LANE);
+        let own = Lane { origin: adopted.origin, ..TIERED_LANE };
+        let stored = [own, target.stored_lane(own), adopted];
+        assert_eq!(stored.map(|lane| repaired_lane(&catalog, lane)), [Some(own), None, None]);
+        switch(&mut catalog);
+        assert_eq!(stored.map(|lane| repaired_lane(&catalog, lane)), [None, Some(own), None]);
     }
 }

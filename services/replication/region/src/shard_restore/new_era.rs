@@ -14,6 +14,8 @@ use meridian_storage::partition_barrier::BarrierRowKind;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Partition, ShardId, Timestamp, listed};
 
+use super::adopted_lanes::adopted_lanes_in_shard;
+
 const MAX_NAMES_PER_RISK: usize = 20;
 
 fn order_lane_in(catalog: &Catalog, stream: &StreamRow, shard: ShardId) -> Option<Lane> {
@@ -39,7 +41,7 @@ pub(super) fn plan_new_era(
     // A restore from a backup places its batches again, and then fences the era itself.
     for stream in catalog.streams().filter(|stream| !catalog.is_restoring(stream.id)) {
         let lanes = lanes_in_shard(catalog, stream, shard);
-        if let Some(era) = lanes.first().map(|lane| catalog.era_of(*lane)).filter(|era| *era > 0) {
+        if let Some(era) = lanes.first().map(|lane| catalog.fence_era_of(*lane)).filter(|era| *era > 0) {
             let key = BarrierRowKind::EraFence.key(stream.id, era).into();
             fences.push(StateRow { key, value: Bytes::from_static(&[1]) });
         }
@@ -47,11 +49,14 @@ pub(super) fn plan_new_era(
             let open = open.remove(&lane).filter(|_| catalog.restores().is_at_risk(stream.tenant, shard));
             markers.extend(lane_markers(catalog, stream, lane, end_of(lane)?, &open.unwrap_or_default()));
         }
-        if let Some(home) = catalog.homes().home_of_cuts(stream.id)
-            && let Some(lane) = order_lane_in(catalog, stream, shard)
+        let Some(home) = catalog.homes().home_of_cuts(stream.id) else { continue };
+        let adopted = adopted_lanes_in_shard(catalog, stream, shard).into_iter();
+        for lane in adopted
+            .filter(|lane| lane.partition == ORDER_PARTITION)
+            .chain(order_lane_in(catalog, stream, shard))
         {
             // New records must follow the finished terms, whose segments use partition 0 for the order lane.
-            let finished_end = home.ordered_end(Partition(0), shard.origin);
+            let finished_end = home.ordered_end(Partition(0), lane.origin);
             if end_of(lane)? < finished_end {
                 let (min_offset, marker) = (Offset(finished_end.0 - 1), TransactionMarker::FILLER);
                 markers.push(LaneMarker {
@@ -118,9 +123,13 @@ pub(super) fn describe_risks(catalog: &Catalog, shard: ShardId) -> Vec<String> {
             .filter(|stream| is_at_risk || catalog.domain_of(stream.id).is_none())
         {
             let name = || format!("{}/{}", tenant.name, stream.name);
-            if catalog.homes().get(stream.id).is_none_or(|home| home.origins().contains(&shard.origin))
-                && !lanes_in_shard(catalog, stream, shard).is_empty()
-            {
+            let lanes =
+                [lanes_in_shard(catalog, stream, shard), adopted_lanes_in_shard(catalog, stream, shard)]
+                    .concat();
+            if lanes.iter().any(|lane| {
+                lane.partition != ORDER_PARTITION
+                    && catalog.homes().get(stream.id).is_none_or(|home| home.origins().contains(&lane.origin))
+            }) {
                 streams.push(name());
             }
             if reordered.contains(&stream.id) {

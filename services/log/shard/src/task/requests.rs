@@ -236,7 +236,7 @@ impl ShardTaskState {
         let generation = self.task.placement.writable_generation(self.task.shard, lane);
         let Some(generation) = generation.filter(|_| revision >= self.fenced_copy_revision(lane.stream))
         else {
-            return reply.complete(Err(PublishRejection::NotLeader));
+            return reply.complete(Err(PublishRejection::Switching));
         };
         let stored_partition = generation.stored_lane(lane).partition;
         // A conversion writes order records: the voters' promises, or a home stream's segments as cuts.
@@ -253,7 +253,9 @@ impl ShardTaskState {
             && !(NodeMutant::NoWriteFence.is_enabled()
                 && home.as_ref().is_some_and(|home| home.origin == origin))
         {
-            return reply.complete(Err(PublishRejection::NotLeader));
+            let rejection =
+                if is_converting { PublishRejection::Switching } else { PublishRejection::NotLeader };
+            return reply.complete(Err(rejection));
         }
         // Most markers have no sequence number, but must not overtake their producer's batches either.
         if !self.waiting_publishes.is_empty()

@@ -136,7 +136,7 @@ fn moved_lane_keeps_offsets_times_gaps_and_producers() {
     run(&mut node, async |_, [source, _]| {
         assert_eq!(
             source.publish(batch(8)).await,
-            Err(PublishRejection::NotLeader.into()),
+            Err(PublishRejection::Switching.into()),
             "a stale catalog"
         );
     });

@@ -33,18 +33,7 @@ pub async fn run(cluster: &Cluster) -> Result<(), Violation> {
     for index in 0..cluster.plan.moves.len() {
         let moves =
             streams.iter().map(|(tenant, stream)| Box::pin(move_stream(cluster, index, tenant, stream)));
-        match Box::pin(run_move(cluster, index, join_all(moves))).await {
-            Ok(()) => {}
-            // Overlapping transactions can hold up a move. It must then finish after the workloads.
-            Err(violation)
-                if cluster.plan.runs(Workload::Bank) && violation.detail.contains("transaction") =>
-            {
-                cluster.add_to_timeline(violation.detail);
-                cluster.count("move: held up by transactions");
-                break;
-            }
-            Err(violation) => return Err(violation),
-        }
+        Box::pin(run_move(cluster, index, join_all(moves))).await?;
     }
     Ok(())
 }

@@ -188,6 +188,7 @@ impl RaftGroups {
         });
         self.tasks.spawn(meridian_region::watch_draining_nodes(node.region.clone()));
         self.tasks.spawn(meridian_region::adopt_majority_starts(node.region.clone()));
+        self.tasks.spawn(meridian_region::delete_former_replicas(node.region.clone()));
         self.tasks.spawn(run_region_restores(node.region.clone()));
         self.tasks.spawn(run_auto_restore(
             meridian_region::AutoRestoreConfig {

@@ -113,11 +113,6 @@ async fn stream_moves_to_another_region_and_the_old_one_erases_it() {
     assert_eq!(error.reason, Reason::PlacementRefused, "{error}");
     wait_until("us has erased the stream", async || state_of(&eu, "us").await == Some(State::Erased)).await;
     assert!(!volume_has_marker(&us));
-    assert_reason(
-        update(&us, settings(Some(&["us"]))).await,
-        Reason::CatalogRefused,
-        "a region cannot return",
-    );
 
     restart(&mut us).await;
     restart(&mut eu).await;
@@ -125,6 +120,53 @@ async fn stream_moves_to_another_region_and_the_old_one_erases_it() {
     assert_eq!(read(&us, "other", 1).await, ["stays"]);
     publish(&eu, STREAM, "published in eu").await;
     assert_eq!(read(&eu, STREAM, 2).await, [MARKER, "published in eu"]);
+
+    update(&us, settings(Some(&["us"]))).await.unwrap();
+    wait_until("the stream has returned to us", async || state_of(&us, "eu").await == Some(State::Erased))
+        .await;
+    publish(&us, STREAM, "returned").await;
+    assert_eq!(read(&us, STREAM, 3).await, [MARKER, "published in eu", "returned"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn excluded_region_stops_accepting_a_pooled_stream_while_its_move_waits() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "uk"], |_| {}).await;
+    let (mut uk, eu, us) = (nodes.remove(2), nodes.remove(1), nodes.remove(0));
+    let everywhere = || settings(Some(&["us", "eu", "uk"]));
+    let mut neighbour = None;
+    for name in ["a", "b", "c", "d", "neighbour"] {
+        let request = v1::CreateStreamRequest {
+            stream: Some(stream_ref(name)),
+            settings: Some(everywhere()),
+            timeout_ms: 0,
+        };
+        neighbour = us.streams().create_stream(request).await.unwrap().into_inner().stream;
+    }
+    assert_eq!(create(&us, everywhere()).await.shards, neighbour.unwrap().shards);
+    publish(&us, STREAM, MARKER).await;
+    uk.request_stop();
+    uk.wait_stopped().await;
+
+    wait_until("the catalog has a leader", async || update(&us, settings(Some(&["eu", "uk"]))).await.is_ok())
+        .await;
+    assert_eq!(state_of(&us, "us").await, Some(State::Draining));
+    let event = v1::Event { partition: Some(0), ..event_with_value("late") };
+    let error = match us.publish(publish_request(STREAM, vec![event])).await.as_deref() {
+        Ok([v1::EventResult { result: Some(v1::event_result::Result::Error(error)), .. }]) => {
+            ApiError::from_message(error)
+        }
+        other => other.unwrap_err().clone(),
+    };
+    assert_eq!(error.reason, Reason::NotReady, "{error}");
+    publish(&us, "neighbour", "stays").await;
+    publish(&eu, STREAM, "published in eu").await;
+
+    uk.restart().await;
+    wait_until("us has erased the stream", async || state_of(&uk, "us").await == Some(State::Erased)).await;
+    assert!(!volume_has_marker(&us));
+    assert_eq!(read(&uk, STREAM, 2).await, [MARKER, "published in eu"]);
+    assert_eq!(read(&us, "neighbour", 1).await, ["stays"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

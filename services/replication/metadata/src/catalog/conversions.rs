@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use meridian_types::home::{Move, StreamHome};
-use meridian_types::settings::CleanupPolicy;
 use meridian_types::{Cursor, Offset, Origin, RegionId, StreamId, Timestamp};
 use meridian_wire::v1;
 
@@ -179,7 +178,7 @@ fn change_kind(
     }
     match catalog.homes.home_of_any_stream(row.id).map(|home| StreamHome::clone(home)) {
         None => {
-            check_keys_keep_their_values(catalog, &row, &ends)?;
+            merge_compaction_scopes(catalog, &ends);
             let mut home =
                 StreamHome::from_ordinary_stream(origin, catalog.origins_of(&row).collect(), &ends, now);
             home.revision = end.revision + 1;
@@ -203,19 +202,12 @@ fn change_kind(
     Ok(())
 }
 
-/// A reader that builds a table from a compacted stream keeps each key's last event. If one region's events followed
-/// another's, that could be an overwritten or deleted value.
-fn check_keys_keep_their_values(
-    catalog: &Catalog,
-    row: &StreamRow,
-    ends: &Cursor,
-) -> Result<(), CatalogError> {
-    let written = ends.lanes().filter(|(lane, end)| *end > catalog.trimmed_before_offset(*lane));
-    let regions: BTreeSet<RegionId> = written.map(|(lane, _)| lane.origin.region).collect();
-    if regions.len() < 2 || !CleanupPolicy::effective(&row.settings.labels, false).compact {
-        return Ok(());
+/// Log compaction now compares the keys of different origins, so it must process the compacted events again.
+fn merge_compaction_scopes(catalog: &mut Catalog, ends: &Cursor) {
+    let origins: BTreeSet<Origin> = ends.lanes().map(|(lane, _)| lane.origin).collect();
+    if let Some(mut horizon) = catalog.compaction_horizon(ends.stream).filter(|_| origins.len() > 1).cloned()
+    {
+        horizon.merge_scopes();
+        catalog.compaction_horizons.insert_mut(ends.stream, horizon);
     }
-    let problem = "it is compacted and has events from several regions, so an old value could follow its key's newer value \
-                   or tombstone; copy the latest value of each key to a new stream";
-    Err(stream_home_error(problem.to_owned()))
 }

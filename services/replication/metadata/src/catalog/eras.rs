@@ -95,6 +95,19 @@ pub(super) fn continue_eras(catalog: &mut Catalog, ended: Origin, next: Origin) 
     Ok(())
 }
 
+/// Starts the lanes of a new incarnation in era 0. Those of moved streams would otherwise continue their predecessors'.
+pub(super) fn restart_eras(catalog: &mut Catalog, next: Origin) {
+    for &stream in catalog.moves.last_generations.clone().keys() {
+        let Some(mut row) = catalog.stream(stream).map(|row| StreamRow::clone(row)) else { continue };
+        if let Some(placement) =
+            row.placement.as_mut().filter(|placement| !placement.inherited_eras.is_empty())
+        {
+            Arc::make_mut(placement).inherited_eras.insert(next, 0);
+            catalog.streams.insert_mut(stream, Arc::new(row));
+        }
+    }
+}
+
 fn check_next_era_exists(catalog: &Catalog) -> Result<(), CatalogError> {
     let is_used_up = |stream: &StreamRow| {
         // A stream offset is a sum over the origins, to which a region restore adds one.

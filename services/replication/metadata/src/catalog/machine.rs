@@ -15,6 +15,8 @@ use crate::machine::{MAX_COMMAND_BYTES, StateMachine, UnsupportedDataError};
 
 /// A cut takes about 20 bytes for each partition.
 const MAX_MOVE_COMMAND_BYTES: usize = 8 << 20;
+/// A list of log ends takes about 20 bytes for each shard and origin.
+const MAX_LOG_ENDS_COMMAND_BYTES: usize = 8 << 20;
 /// A cursor with the maximum number of lanes takes just over 1 MiB.
 const MAX_HORIZON_COMMAND_BYTES: usize = 2 << 20;
 /// A commit takes about 70 bytes for each lane that it changes.
@@ -69,12 +71,19 @@ impl StateMachine for Catalog {
             Ok(Some(Change::ChangeSchemas(_))) => MAX_SCHEMA_COMMAND_BYTES,
             Ok(Some(Change::AdvanceHorizons(_))) => MAX_HORIZON_COMMAND_BYTES,
             Ok(Some(Change::ChangeTiers(_))) => MAX_TIER_COMMAND_BYTES,
+            Ok(Some(
+                Change::MoveStream(_)
+                | Change::BeginRegionRestore(_)
+                | Change::RestoreRegion(_)
+                | Change::RemoveRegion(_),
+            )) => MAX_LOG_ENDS_COMMAND_BYTES,
             Ok(Some(Change::ChangeHomes(v1::CatalogHomeChange {
                 change:
                     Some(
                         HomeChange::MoveTogether(_)
                         | HomeChange::CoupleStreams(_)
                         | HomeChange::Domain(_)
+                        | HomeChange::EndConversion(_)
                         | HomeChange::ResetOrder(_),
                     ),
             }))) => MAX_MOVE_COMMAND_BYTES,

@@ -1,9 +1,9 @@
-//! Tests of moves between shards, and of pools.
+//! Tests of moves between shards.
 
 use meridian_types::Priority;
 use meridian_wire::v1;
 
-use super::shard_sets::{apply, change, create, in_regions, restrict, stream_of, three_regions, update};
+use super::shard_sets::{apply, change, create, in_regions, restrict, three_regions, update};
 use super::*;
 
 const STREAM: StreamId = StreamId(1);
@@ -126,7 +126,7 @@ fn eras_follow_the_lane_and_not_its_shard_or_custodian() {
     assert_eq!(eras(&catalog), [1, 2]);
     update(&mut catalog, STREAM, settings(8)).unwrap();
     switch(&mut catalog);
-    assert_eq!(eras(&catalog), [1, 2]);
+    assert_eq!(eras(&catalog), [2, 2], "the custodian may have lost events of us");
 }
 
 #[test]
@@ -150,45 +150,24 @@ fn source_set_stays_until_all_nodes_know_of_the_move() {
     move_to_pool(&mut catalog, 0);
     switch(&mut catalog);
     assert!(catalog.may_store_shard(EU.region, source));
-    confirm(&mut catalog, &[1, 2, 3, 4].repeat(2));
+    confirm(&mut catalog, &[2, 4].repeat(2));
     assert!(catalog.must_erase_shard(EU.region, source));
 }
 
 #[test]
-fn restricted_streams_share_a_pool_that_never_changes() {
-    let mut catalog = three_regions();
-    restrict(&mut catalog, &["eu", "uk"]).unwrap();
-    let urgent = StreamSettings { priority: Priority::High, ..settings(1) };
-    let rows: Vec<_> =
-        (0..20).map(|no| create(&mut catalog, &format!("s{no}"), urgent.clone()).unwrap()).collect();
-    let (source, name) = (rows[19].id, StreamName::new("dead").unwrap());
-    let create_dead_letters = ShardSetChange::CreateDeadLetterStream { source, name, settings: settings(1) };
-    let dead_letters = stream_of(apply(&mut catalog, CatalogChange::ShardSets(create_dead_letters))).unwrap();
-    assert_eq!(
-        (catalog.shard_sets().count(), catalog.dead_letter_source(&dead_letters)),
-        (4, Some(&rows[19]))
-    );
-    let pool = catalog.shard_set_of(&dead_letters).cloned();
-    restrict(&mut catalog, &["eu"]).unwrap();
-    assert_eq!(catalog.shard_set_of(&dead_letters).cloned(), pool);
-    assert_eq!((catalog.moves().running().count(), catalog.moves().queued().count()), (8, 11));
-}
-
-#[test]
-fn region_that_drains_the_target_also_purges_the_old_copy() {
+fn tenant_drains_only_once_its_streams_old_copies_are_purged() {
     let mut catalog = three_regions();
     restrict(&mut catalog, &["us", "eu"]).unwrap();
-    let set = create(&mut catalog, "orders", settings(1)).unwrap().first_shard();
-    move_to_pool(&mut catalog, 2);
+    let set = create(&mut catalog, "orders", settings(8)).unwrap().first_shard();
+    update(&mut catalog, STREAM, in_regions(&["eu"])).unwrap();
     switch(&mut catalog);
+    assert!(restrict(&mut catalog, &[]).unwrap_err().contains("still moving to regions of its own"));
     restrict(&mut catalog, &["eu"]).unwrap();
-    switch(&mut catalog);
-    assert_eq!(catalog.moves().cleanup(STREAM).unwrap().excluded_regions, [1]);
     let expected_version = catalog.shard_set(set).unwrap().version;
     let finish = ShardSetChange::FinishDraining { set, region: US.region, expected_version };
     assert_eq!(change(&mut catalog, finish.clone()), Ok(false));
-    confirm(&mut catalog, &[1, 2, 3, 4].repeat(2));
-    assert_eq!(change(&mut catalog, finish), Ok(true));
+    confirm(&mut catalog, &[1, 2, 4].repeat(2));
+    assert_eq!(change(&mut catalog, finish), Ok(true), "uk never had a copy, so node 3 may be down");
 }
 
 #[test]
@@ -200,4 +179,94 @@ fn stream_moves_to_the_shards_that_shard_grow_added() {
     switch(&mut catalog);
     change(&mut catalog, ShardSetChange::SetDefaultShardCount(64)).unwrap();
     assert!(catalog.may_store_shard(US.region, catalog.shard_of(lane(US)).unwrap().no));
+}
+
+#[test]
+fn lanes_of_different_eras_share_a_fence_and_keep_their_offsets() {
+    let mut catalog = with_stream(settings(2));
+    let lanes = [lane(US), Lane { partition: Partition(1), ..lane(US) }];
+    let eras = |catalog: &Catalog| lanes.map(|lane| (catalog.era_of(lane), catalog.fence_era_of(lane)));
+    restore_shard_of(&mut catalog, US);
+    assert_eq!(eras(&catalog), [(1, 1), (0, 0)]);
+    move_to_pool(&mut catalog, 1);
+    switch(&mut catalog);
+    assert_eq!(eras(&catalog), [(1, 1), (0, 1)]);
+    restore_shard_of(&mut catalog, US);
+    assert_eq!(eras(&catalog), [(2, 2), (1, 2)]);
+}
+
+#[test]
+fn forced_removal_of_the_source_keeps_the_partial_copy() {
+    let mut catalog = with_stream(settings(8));
+    update(&mut catalog, STREAM, in_regions(&["eu"])).unwrap();
+    switch(&mut catalog);
+    update(&mut catalog, STREAM, in_regions(&["us"])).unwrap();
+    assert!(catalog.is_leaving_stream(STREAM, EU.region) && catalog.is_joining_stream(STREAM, US.region));
+    for step in [RegionRemovalStep::BeginForced, removal::force()] {
+        apply(&mut catalog, CatalogChange::RemoveRegion(EU.region, step)).unwrap();
+    }
+    assert_eq!((catalog.active_generation(STREAM).number, catalog.moves().get(STREAM)), (2, None));
+    assert_eq!(catalog.shard_of(lane(EU)), catalog.shard_of(lane(US)));
+    assert_eq!(catalog.era_of(lane(US)), 1, "us does not reuse the offsets that were not copied");
+}
+
+#[test]
+fn stream_that_is_deleted_before_its_switch_is_still_purged() {
+    let mut catalog = with_stream(settings(8));
+    update(&mut catalog, STREAM, in_regions(&["eu"])).unwrap();
+    apply(&mut catalog, CatalogChange::DeleteStream(STREAM)).unwrap();
+    confirm(&mut catalog, &[1, 2, 3, 4]);
+    assert!(!catalog.is_generation_discarded(STREAM, 0), "it may have stray events");
+    apply(&mut catalog, move_property_tests::settle_deletion(STREAM)).unwrap();
+    assert!(
+        catalog.is_generation_discarded(STREAM, 0) && catalog.moves().cleanup(STREAM).unwrap().needs_purge
+    );
+    confirm(&mut catalog, &[1, 2, 3, 4]);
+    assert_eq!(*catalog.moves(), StreamMoves::default());
+}
+
+#[test]
+fn old_copy_is_purged_if_a_later_region_would_mirror_it() {
+    for (regions, needs_purge) in [(&["us", "eu", "uk"][..], true), (&[][..], false)] {
+        let mut catalog = with_stream(settings(8));
+        update(&mut catalog, STREAM, StreamSettings { priority: Priority::High, ..in_regions(regions) })
+            .unwrap();
+        switch(&mut catalog);
+        assert_eq!(catalog.moves().cleanup(STREAM).unwrap().needs_purge, needs_purge);
+    }
+}
+
+#[test]
+fn ordered_stream_does_not_switch_while_an_excluded_region_votes() {
+    let mut catalog = three_regions();
+    let home =
+        Some(v1::HomeSettings { region: "eu".to_owned(), automatic_failover: true, global_order: true });
+    let creation = v1::CatalogCreateHomeStream {
+        tenant_id: TenantId::DEFAULT.0,
+        name: "orders".to_owned(),
+        settings: Some(v1::StreamSettings { partitions: 8, home, ..Default::default() }),
+    };
+    apply(&mut catalog, CatalogChange::from_home_change(HomeChange::CreateStream(creation))).unwrap();
+    let row = update(&mut catalog, STREAM, in_regions(&["eu"])).unwrap();
+    assert_eq!(possible_homes(&catalog, &row).map(|region| region.id).collect::<Vec<_>>(), [EU.region]);
+    assert!(check_may_switch(&catalog, &row, Timestamp(5)).unwrap_err().message.contains("still votes"));
+}
+
+#[test]
+fn returning_region_erases_its_bucket_first_and_repeats_no_tier_version() {
+    let mut catalog = with_stream(settings(8));
+    let tier = |catalog: &Catalog| catalog.tier_or_empty(catalog.stream(STREAM).unwrap(), US.region);
+    apply(&mut catalog, CatalogChange::from_tier_change(US.region, TierChange::RegisterStore("a".into())))
+        .unwrap();
+    let first_commit = CatalogChange::commit_tier(&tier(&catalog), &tier(&catalog));
+    apply(&mut catalog, first_commit.clone()).unwrap();
+    update(&mut catalog, STREAM, in_regions(&["eu"])).unwrap();
+    switch(&mut catalog);
+    let erased = tier(&catalog);
+    update(&mut catalog, STREAM, settings(8)).unwrap();
+    assert!(erased.is_erasing && !catalog.moves().is_copying(STREAM));
+    apply(&mut catalog, CatalogChange::from_tier_change(US.region, TierChange::ForgetStream(STREAM.0)))
+        .unwrap();
+    switch(&mut catalog);
+    assert!(tier(&catalog).version > erased.version && apply(&mut catalog, first_commit).is_err());
 }

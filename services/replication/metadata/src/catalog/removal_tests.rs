@@ -1,5 +1,6 @@
 //! Tests of removing a region: its steps, its rejections, the write fence and the drain check.
 
+use meridian_types::Priority;
 use meridian_wire::v1;
 
 use super::*;
@@ -26,7 +27,7 @@ fn step(catalog: &mut Catalog, region: RegionId, step: RegionRemovalStep) -> Res
     apply(catalog, CatalogChange::RemoveRegion(region, step))
 }
 
-fn force() -> RegionRemovalStep {
+pub(super) fn force() -> RegionRemovalStep {
     RegionRemovalStep::Force { surviving_seqs: BTreeMap::new() }
 }
 
@@ -223,7 +224,7 @@ fn drain_waits_while_no_other_region_stores_a_shard() {
 }
 
 /// Returns the names of the regions whose bits are set, with r1 as the lowest bit.
-fn region_names(bits: u8) -> BTreeSet<RegionName> {
+pub(super) fn region_names(bits: u8) -> BTreeSet<RegionName> {
     let numbers = (0..4).filter(|bit| bits & (1 << bit) != 0);
     numbers.map(|bit| RegionName::new(format!("r{}", bit + 1)).unwrap()).collect()
 }
@@ -248,7 +249,7 @@ fn create_home_stream(name: &str, home: RegionId, settings: &StreamSettings) -> 
     }))
 }
 
-fn finish_draining(set: &ShardSetRow, region: RegionId) -> CatalogChange {
+pub(super) fn finish_draining(set: &ShardSetRow, region: RegionId) -> CatalogChange {
     CatalogChange::ShardSets(ShardSetChange::FinishDraining {
         set: set.id(),
         region,
@@ -307,12 +308,23 @@ fn planned_removal_checks_its_drain_again_after_a_forced_one() {
     assert_eq!(accepted_writes(&catalog), [false, true]);
 }
 
+/// Like `restricted_catalog`, with a second node in each region, which survives a restore.
+pub(super) fn restorable_catalog(bits: u8) -> Catalog {
+    let mut catalog = restricted_catalog(bits);
+    for region in 1..=4_u16 {
+        let node = crate::tests_support::node_row(u32::from(region) + 4, region);
+        catalog.apply(command_at(5, CatalogChange::RegisterNode(node))).unwrap();
+    }
+    catalog
+}
+
 /// Builds a change from random numbers. The catalog may reject it.
-fn random_change(catalog: &Catalog, (kind, bits, number): (u8, u8, u16)) -> Option<CatalogChange> {
+pub(super) fn random_change(catalog: &Catalog, (kind, bits, number): (u8, u8, u16)) -> Option<CatalogChange> {
     let (region, name) = (RegionId(number + 1), format!("s{}", catalog.revision()));
     let stream = catalog.streams().nth(usize::from(number));
+    let priority = if bits % 3 == 0 { Priority::High } else { Priority::Normal };
     let unrestricted =
-        StreamSettings { min_regions: number.into(), deletion_protection: bits > 7, ..settings(1) };
+        StreamSettings { priority, min_regions: number.into(), deletion_protection: bits > 7, ..settings(1) };
     let settings = StreamSettings { regions: region_names(bits), ..unrestricted.clone() };
     let domain = |change| CatalogChange::from_domain_change(TenantId::DEFAULT, None, change);
     Some(match kind {
@@ -349,7 +361,7 @@ fn random_change(catalog: &Catalog, (kind, bits, number): (u8, u8, u16)) -> Opti
                 voters_without_quorum: vec![NodeId(region.0.into())],
                 lost_nodes: vec![NodeId(region.0.into())],
                 past_incarnations: Vec::new(),
-                continues_offsets: false,
+                continues_offsets: bits > 7,
             };
             CatalogChange::BeginRegionRestore(PendingRestore { restore, unreachable_nodes: Vec::new() })
         }
@@ -381,10 +393,15 @@ fn assert_forced_removal_only_narrows(before: &Catalog, region: &RegionRow, is_r
     assert_eq!(after.tenant_regions(TenantId::DEFAULT), before.tenant_regions(TenantId::DEFAULT).map(others));
     for old in before.streams() {
         let new = after.stream(old.id).unwrap();
-        assert_eq!(after.regions_of(new), others(before.regions_of(old)));
-        let mut expected = old.settings.clone();
-        if before.regions_of(old).contains(&region.name) {
-            expected.min_regions = expected.min_regions.min(possible_homes(&after, new).count() as u32);
+        let (destination, mut expected) = (before.destination_set(old), old.settings.clone());
+        if new.generation() == old.generation() {
+            assert_eq!(after.regions_of(new), others(before.regions_of(old)));
+        } else {
+            assert_eq!((others(before.regions_of(old)), new.first_shard()), (Vec::new(), destination));
+        }
+        if before.may_store_shard(region.id, destination) {
+            expected.min_regions =
+                expected.min_regions.min(regions_of_shard(&after, destination).count() as u32);
         }
         assert_eq!(new.settings, expected);
     }
@@ -403,13 +420,8 @@ proptest! {
         changes in prop::collection::vec((0..16_u8, 0..16_u8, 0..4_u16), 0..30),
         is_running in any::<bool>(),
     ) {
-        let mut catalog = restricted_catalog(tenant_regions);
-        // A restore needs a surviving node.
-        for region in 1..=4_u16 {
-            let node = crate::tests_support::node_row(u32::from(region) + 4, region);
-            catalog.apply(command_at(5, CatalogChange::RegisterNode(node))).unwrap();
-        }
-        for numbers in changes {
+        let mut catalog = restorable_catalog(tenant_regions);
+for numbers in changes {
             if let Some(change) = random_change(&catalog, numbers) {
                 let _ = catalog.apply(command_at(5, change));
             }

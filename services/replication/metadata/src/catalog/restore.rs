@@ -128,6 +128,8 @@ impl Catalog {
         let incarnation = Incarnation(region.incarnation.0 + 1);
         if restore.continues_offsets {
             super::eras::continue_eras(self, region.origin(), Origin { region: region.id, incarnation })?;
+        } else {
+            super::eras::restart_eras(self, Origin { region: region.id, incarnation });
         }
         for id in &restore.lost_nodes {
             if let Some(row) = self.node(*id).cloned() {

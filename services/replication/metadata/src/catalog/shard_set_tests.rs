@@ -343,7 +343,8 @@ fn more_shards_apply_only_to_new_streams() {
         Some(ShardRange { first: 1024, count: 32 })
     );
     assert_eq!(catalog.stream(old.id), Some(&old));
-    assert_rejected(set_count(&mut catalog, 1000), "already use 32 of 1024 shards");
+    let mut unfinalised = Catalog { feature_level: FeatureLevel::V0_3.number(), ..catalog.clone() };
+    assert_rejected(set_count(&mut unfinalised, 1000), "already use 32 of 1024 shards");
     set_count(&mut catalog, 64).unwrap();
     assert!(catalog.may_store_shard(US, FIRST_SET), "a stream still uses the previous shards");
 }

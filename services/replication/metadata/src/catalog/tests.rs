@@ -18,8 +18,12 @@ mod domains_tests;
 mod failovers_tests;
 #[path = "homes_tests.rs"]
 mod homes_tests;
+#[path = "move_property_tests.rs"]
+mod move_property_tests;
 #[path = "move_tests.rs"]
 mod move_tests;
+#[path = "pool_tests.rs"]
+mod pool_tests;
 #[path = "restore_tests.rs"]
 mod region_restore;
 #[path = "removal_tests.rs"]

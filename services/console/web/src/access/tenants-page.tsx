@@ -103,7 +103,11 @@ const COLUMNS: Column<Tenant>[] = [
       </Link>
     ),
   },
-  { id: 'regions', header: 'Stored in', cell: ({ regions }) => describeRegions(regions) },
+  {
+    id: 'regions',
+    header: 'Stored in',
+    cell: ({ regions, moveProgress }) => describeRegions(regions) + (moveProgress && `; ${moveProgress}`),
+  },
   { id: 'lock', header: 'Region lock', cell: (tenant) => <RegionLockCell tenant={tenant} /> },
   {
     id: 'survival',

@@ -1,6 +1,19 @@
+import { create } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
-import { StreamPriority, StreamRegion_State } from '../gen/meridian/v1/streams_pb';
-import { DEFAULT_PLACEMENT, describeRegions, isStoredIn, placementArgs, placementOf } from './placement';
+import {
+  StreamMove_State,
+  StreamMoveSchema,
+  StreamPriority,
+  StreamRegion_State,
+} from '../gen/meridian/v1/streams_pb';
+import {
+  DEFAULT_PLACEMENT,
+  describeMove,
+  describeRegions,
+  isStoredIn,
+  placementArgs,
+  placementOf,
+} from './placement';
 
 const REGIONS = [
   { name: 'eu', state: StreamRegion_State.ACTIVE },
@@ -17,6 +30,11 @@ test('a region serves a stream until it starts to erase it', () => {
   ]);
   expect([isStoredIn([], 'us'), describeRegions([])]).toEqual([true, 'all regions']);
   expect(describeRegions(REGIONS)).toMatch(/^eu, uk \(leaving.*, ch \(removed: copy erased\)$/);
+});
+
+test('a move names what it waits for', () => {
+  const move = { state: StreamMove_State.COPYING, joiningRegions: ['ap'], waitingFor: 'a disk is full' };
+  expect(describeMove(create(StreamMoveSchema, move))).toBe('copying; not yet served in ap; a disk is full');
 });
 
 test('the CLI options name only changed settings', () => {

@@ -1,6 +1,13 @@
 // Describes the regions and priority of a stream or tenant, and builds the CLI options that set them.
 
-import { StreamPriority, type StreamRegion, StreamRegion_State } from '../gen/meridian/v1/streams_pb';
+import {
+  type StreamMove,
+  StreamMove_State,
+  StreamPriority,
+  type StreamRegion,
+  StreamRegion_State,
+} from '../gen/meridian/v1/streams_pb';
+import { formatBytes } from '../text/format';
 
 type Regions = readonly Pick<StreamRegion, 'name' | 'state'>[];
 
@@ -47,6 +54,24 @@ const STATE_NOTES: Partial<Record<StreamRegion_State, string>> = {
 export function describeRegions(regions: Regions): string {
   if (regions.length === 0) return 'all regions';
   return regions.map(({ name, state }) => name + (STATE_NOTES[state] ?? '')).join(', ');
+}
+
+const MOVE_STATE_NAMES: Partial<Record<StreamMove_State, string>> = {
+  [StreamMove_State.QUEUED]: 'queued',
+  [StreamMove_State.COPYING]: 'copying',
+  [StreamMove_State.SWITCHING]: 'switching',
+  [StreamMove_State.CLEANING_UP]: 'deleting the unused copy',
+};
+
+export function describeMove(move: StreamMove): string {
+  const parts = [
+    MOVE_STATE_NAMES[move.state] ?? 'in progress',
+    move.totalBytes > 0n && `${formatBytes(move.copiedBytes)} of ${formatBytes(move.totalBytes)}`,
+    move.pendingNodes.length > 0 && `unconfirmed nodes: ${move.pendingNodes.join(', ')}`,
+    move.joiningRegions.length > 0 && `not yet served in ${move.joiningRegions.join(', ')}`,
+    move.waitingFor,
+  ];
+  return parts.filter(Boolean).join('; ');
 }
 
 /** Returns the options for the settings that differ. */

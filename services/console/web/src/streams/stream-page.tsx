@@ -19,7 +19,7 @@ import { HomePanel } from './home-panel';
 import { describeMinRegions } from './min-regions';
 import { countBetween } from './offsets';
 import { type Origins, useOrigins } from './origins';
-import { describeRegions, priorityName } from './placement';
+import { describeMove, describeRegions, priorityName } from './placement';
 import { formatRetention } from './retention';
 import { RetentionPanel } from './retention-status/retention-panel';
 import { ClientsPanel } from './schemas/clients-panel';
@@ -69,7 +69,8 @@ export function StreamPage() {
   );
 }
 
-function Settings({ stream: { id, name, settings, regions, createdAtMs, version } }: { stream: Stream }) {
+function Settings({ stream }: { stream: Stream }) {
+  const { id, name, settings, regions, shardMove, createdAtMs, version } = stream;
   const labels = Object.entries(settings?.labels ?? {});
   return (
     <Panel title="Settings">
@@ -78,6 +79,7 @@ function Settings({ stream: { id, name, settings, regions, createdAtMs, version 
           ['Kind', KIND_NAMES[kindOf(settings?.home)]],
           ['Partitions', formatCount(settings?.partitions ?? 0)],
           ['Stored in', describeRegions(regions)],
+          ...(shardMove ? [['Move to other shards', describeMove(shardMove)] as const] : []),
           ['Replication priority', priorityName(settings?.priority ?? 0)],
           ['Retention', formatRetention(settings ?? {})],
           ...Object.entries(settings?.regionRetention ?? {}).map(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meridian_chaos::{
-    ClusterSetup, LoadGenerator, NodeRow, ShardRow, TestCluster, assert_stores_exactly_acked,
+    ClusterSetup, LoadGenerator, NodeRow, ShardRow, TestCluster, assert_stores_exactly_acked, get,
     longest_time_between_acks, numbered_events, print_uncaptured_line, wait_until,
 };
 use tokio::runtime::Runtime;
@@ -159,6 +159,46 @@ fn adds_and_replaces_nodes_under_load() {
         acked_events.len(),
         longest_time_between_acks(&acked_events)
     ));
+}
+
+#[test]
+fn moved_replicas_are_deleted_and_can_return() {
+    let runtime = new_runtime();
+    let mut cluster = TestCluster::start_with_node_count(single_region_setup(), 2);
+    cluster.create_stream(STREAM, PARTITIONS);
+    let _ = cluster.run_cli(&["balance", "pause", "--region", "us"]).assert_success();
+    let _ = cluster.run_cli(&["region", "set-replication", "1", "--region", "us", "--yes"]).assert_success();
+    let move_all_to = |name: &str| {
+        let to = cluster.node_id(name);
+        let rows = wait_until("each shard has one replica", WAIT_TIMEOUT, || {
+            let rows = cluster.shards("us");
+            let is_settled = rows.iter().all(|row| row.members.len() == 1 && !row.is_membership_changing);
+            if is_settled { Ok(rows) } else { Err(format!("{rows:?}")) }
+        });
+        for row in rows.iter().filter(|row| row.members != [to]) {
+            let command =
+                format!("shard move --shard {} --from {} --to {to} --wait --yes", row.name(), row.members[0]);
+            let _ = cluster.run_cli(&command.split(' ').collect::<Vec<_>>()).assert_success();
+        }
+    };
+    let stores_events = || {
+        let (_, metrics) = get(cluster.admin_url("us-1"), "/metrics").expect("the node is running");
+        metrics.lines().find_map(|line| line.strip_prefix("meridian_stored_bytes ")).expect("the metric")
+            != "0"
+    };
+    move_all_to("us-1");
+    let mut load = LoadGenerator::start(&runtime, &cluster, "us", STREAM, EVENTS_PER_SEC, numbered_events());
+    load.wait_for_ack(&runtime);
+    move_all_to("us-2");
+    assert!(stores_events());
+    wait_until("us-1 deletes its replicas", WAIT_TIMEOUT, || {
+        if stores_events() { Err(cluster.log_tail("us-1")) } else { Ok(()) }
+    });
+    move_all_to("us-1");
+    let acked_events = load.finish(&runtime);
+    cluster.kill_with_sigkill("us-1");
+    cluster.start_node("us-1");
+    assert_stores_exactly_acked(&cluster, "us", STREAM, &acked_events);
 }
 
 /// Every invalid `node add` fails with a reason and changes nothing.

@@ -587,6 +587,22 @@ fn data_with_changed_kinds_and_zones_opens() {
     check_recorded_commands(&cluster);
 }
 
+/// Opens the archive of `tests/stored/pack-moves.sh`.
+#[test]
+fn data_with_moved_and_restricted_streams_opens() {
+    let cluster = open_cluster_from_release("level-14-moves");
+    check_recorded_commands(&cluster);
+    // Releases 0.1 to 0.3 refuse this format.
+    wait_for_index_format(&cluster, 5);
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    for stream in ["moved", "restricted"] {
+        runtime.block_on(resend_last_batches(cluster.endpoint("us").to_owned(), stream, 1));
+    }
+    let _ =
+        cluster.run_cli(&["stream", "move", "moved", "--shards", "3", "--wait", "--yes"]).assert_success();
+    check_recorded_commands(&cluster);
+}
+
 /// Opens the archive of `tests/stored/pack-restores.sh`.
 #[test]
 fn data_after_restores_opens() {

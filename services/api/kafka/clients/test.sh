@@ -9,6 +9,7 @@
 # `oauth` tests franz-go with access tokens that expire, on its own node.
 # `compaction` reads compacted topics with librdkafka, the Java client, franz-go, sarama, kafka-go and kafkajs, on its own node.
 # `zones` tests `client.rack` with librdkafka, the Java client and franz-go, on its own cluster with zones.
+# `isolation` cuts those clients' zone off. `moves` runs their transactions and groups while a topic is moved, restricted and converted.
 # The others run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
 # MERIDIAN_PORTS is the clusters' first port. Free ports are used by default.
 # `test.sh lint` only lints the Go and JavaScript tests and needs no binary. infra/lint-scripts.sh lints the Python tests.
@@ -72,7 +73,7 @@ prepare_flink() {
 }
 streams_jars=$MERIDIAN_BUILD/streams-jars-$(cksum <java/pom.xml | cut -d ' ' -f 1)
 programs=$MERIDIAN_BUILD/failover-clients
-# has_applications PART GO_MODULE downloads the packages that `failover`, `changelog`, `drill`, `compaction` and `zones` need.
+# has_applications PART GO_MODULE downloads the packages that the parts with Java and Go applications need.
 has_applications() {
     { has_java && has_python; } || return 1
     { command -v javac && command -v go; } >/dev/null || { skip "$1" 'this machine has no JDK or no Go'; return 1; }
@@ -116,6 +117,20 @@ prepare_zones() {
     build_franz_go
     has_zones=yes
 }
+has_isolation=''
+prepare_isolation() {
+    has_applications isolation go || return 0
+    compile_applications
+    build_franz_go
+    has_isolation=yes
+}
+has_moves=''
+prepare_moves() {
+    has_applications moves go || return 0
+    compile_applications
+    build_franz_go
+    has_moves=yes
+}
 has_drill=''
 prepare_drill() {
     has_applications drill ../../../sdk/go || return 0
@@ -147,7 +162,7 @@ fi
 
 : "${MERIDIAN_BIN:?names no program}"
 wanted=("$@")
-((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover changelog drill oauth compaction zones)
+((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover changelog drill oauth compaction zones isolation moves)
 for client in "${wanted[@]}"; do
     "prepare_$client"
 done
@@ -197,7 +212,7 @@ go_test() {
 test_python() {
     local tests=(-k 'not secure')
     [[ "$1" == plain ]] || tests=(-k secure)
-    pytest "${tests[@]}" --ignore=test_{compaction,connect,import,mirror_maker,zones}.py --ignore-glob 'test_failover*'
+    pytest "${tests[@]}" --ignore=test_{compaction,connect,import,mirror_maker,moves,zone_isolation,zones}.py --ignore-glob 'test_failover*'
 }
 test_connect() {
     [[ "$1" != plain ]] || pytest test_connect.py test_import.py test_mirror_maker.py
@@ -256,6 +271,16 @@ if [[ -n "$has_zones" ]]; then
     start zones --regions us,eu --nodes 4 --zones a,b,c --processes --respawn
     echo 'Kafka clients: zones, on two regions with three zones'
     pytest --basetemp "$folder/racks" test_zones.py
+    end
+fi
+if [[ -n "$has_isolation" ]]; then
+    echo 'Kafka clients: isolation, on one region with three zones'
+    pytest --basetemp "$folder/isolation" test_zone_isolation.py
+fi
+if [[ -n "$has_moves" ]]; then
+    start moves --regions us,eu --nodes 3 --processes
+    echo 'Kafka clients: moves, on two regions'
+    pytest --basetemp "$folder/applications" test_moves.py
     end
 fi
 ((${#available[@]} > 0)) || exit 0

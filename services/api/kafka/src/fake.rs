@@ -74,6 +74,7 @@ struct FakeCluster {
     /// The zone of each broker, from node 1 on. Without any, there is one broker.
     zones: Vec<&'static str>,
     lagging_nodes: Vec<u32>,
+    has_lost_other_zones: bool,
     /// End of the period in which clients exceed their read quota.
     throttled_until: Option<tokio::time::Instant>,
     recorded_egress: Vec<(StreamId, u64)>,
@@ -89,6 +90,10 @@ struct FakeLaneLog {
 }
 
 impl FakeBackend {
+    pub fn lose_other_zones(&self) {
+        self.0.cluster.lock().has_lost_other_zones = true;
+    }
+
     /// Lists one broker for each of `zones`, in which an empty name means no zone.
     pub fn set_zones(&self, zones: &[&'static str], lagging_nodes: &[u32]) {
         let mut cluster = self.0.cluster.lock();
@@ -328,6 +333,11 @@ impl Caller for FakeCaller {
 
     fn is_read_replica(&self, node: NodeId, _stored_lane: Lane) -> bool {
         !self.0.cluster.lock().lagging_nodes.contains(&node.0)
+    }
+
+    fn brokers_of_lost_zones(&self) -> Vec<Broker> {
+        let are_lost = self.0.cluster.lock().has_lost_other_zones;
+        if are_lost { self.cluster_info().brokers.split_off(1) } else { Vec::new() }
     }
 
     fn cluster_info(&self) -> ClusterInfo {

@@ -18,6 +18,7 @@ mod listener;
 mod messages;
 mod produce;
 mod produce_request;
+mod redirects;
 mod session;
 mod share_v2;
 mod stamps;

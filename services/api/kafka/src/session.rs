@@ -5,25 +5,19 @@
 //! not import this one, to avoid an import cycle.
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use kafka_protocol::protocol::StrBytes;
-use meridian_types::Lane;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::backend::Caller;
 use crate::coordinator::GroupRegistry;
 use crate::coordinator::share::ConnectionSessions;
 use crate::fetch_sessions::FetchSessions;
 use crate::gap_notices::GapNotices;
+use crate::redirects::RecentRedirects;
 use crate::stamps::Stamps;
-
-/// The time at which each partition was last redirected to another replica on a connection.
-#[derive(Default)]
-pub(crate) struct RecentRedirects(pub Mutex<BTreeMap<Lane, Instant>>);
 
 /// The context passed to a handler. Each request has its own.
 pub(crate) struct Session<C: Caller> {

@@ -73,6 +73,21 @@ impl Region {
             && self.has_lost_quorum()
     }
 
+    /// Returns the last known Kafka addresses of the silent nodes in other zones, if this node has a zone but no quorum.
+    pub fn kafka_addresses_of_lost_zones(&self) -> Vec<(NodeId, String)> {
+        let (placement, local_node) = (self.placement(), self.0.identity.node);
+        if placement.zones().of(local_node).is_none() || !self.has_lost_quorum() {
+            return Vec::new();
+        }
+        let nodes = placement.nodes().map(|(node, _)| node);
+        nodes
+            .filter(|node| !self.is_live(*node) && !placement.zones().are_same(local_node, *node))
+            .filter_map(|node| {
+                Some((node, self.0.peer_status_by_node.read().get(&node)?.kafka_address.clone()?))
+            })
+            .collect()
+    }
+
     fn has_lost_majority_of(&self, nodes: &[NodeId]) -> bool {
         let is_lost = |node: NodeId| {
             self.heartbeat_age(node).is_none_or(|age| age >= QUORUM_LOSS_TIMEOUT)

@@ -87,7 +87,7 @@ pub(crate) struct RegionInner {
     connector: OnceLock<PeerConnector>,
     connections: RwLock<BTreeMap<NodeId, Arc<PeerConnection>>>,
     follower_feeds: FollowerFeeds,
-    peer_status_by_node: RwLock<BTreeMap<NodeId, PeerStatus>>,
+    pub(crate) peer_status_by_node: RwLock<BTreeMap<NodeId, PeerStatus>>,
     pub inbound_grpc_stream_counts: OpenGrpcStreamCounts,
     pub members_at_startup: Mutex<MembersAtStartup>,
     /// Shards with a damaged local replica for which a task is already reading the latest epoch from the placement

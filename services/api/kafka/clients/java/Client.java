@@ -20,7 +20,11 @@ public class Client {
     public static void main(String[] arguments) {
         String mode = arguments[0], bootstrap = arguments[1], topic = arguments[2], name = arguments[3];
         Map<String, Object> group = Map.of("bootstrap.servers", bootstrap, "group.id", name);
-        if (mode.equals("consume")) {
+        if (mode.equals("committed")) {
+            group = Map.of("bootstrap.servers", bootstrap, "group.id", name, "auto.offset.reset", "earliest",
+                "isolation.level", "read_committed", "client.rack", System.getenv().getOrDefault("CLIENT_RACK", ""));
+        }
+        if (mode.equals("consume") || mode.equals("committed")) {
             var consumer = new KafkaConsumer<>(group, new StringDeserializer(), new StringDeserializer());
             consumer.subscribe(List.of(topic));
             while (true) {
@@ -46,10 +50,25 @@ public class Client {
                 report(records);
             }
         }
-        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap);
+        boolean isTransactional = mode.equals("transact");
+        Map<String, Object> settings = isTransactional
+            ? Map.of("bootstrap.servers", bootstrap, "transactional.id", name) : Map.of("bootstrap.servers", bootstrap);
         try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer())) {
+            if (isTransactional) {
+                producer.initTransactions();
+                producer.beginTransaction();
+            }
             for (var lines = new Scanner(System.in); lines.hasNextLine(); ) {
                 String value = lines.nextLine();
+                if (isTransactional && (value.equals("commit") || value.equals("abort"))) {
+                    if (value.equals("commit")) {
+                        producer.commitTransaction();
+                    } else {
+                        producer.abortTransaction();
+                    }
+                    producer.beginTransaction();
+                    continue;
+                }
                 producer.send(new ProducerRecord<>(topic, name, value), (stored, error) -> {
                     if (error != null) {
                         error.printStackTrace();

@@ -3,7 +3,9 @@
 The programs take the arguments MODE BOOTSTRAP TOPIC NAME. Mode `consume` joins the group NAME, and `share` (Java
 only) the share group NAME. Mode `produce` publishes each line of standard input with the key NAME. They print
 `event PARTITION OFFSET KEY VALUE` for each event that is received or acknowledged. Mode `assign` (`LIBRARIES` only)
-reads all committed events without a group, with CLIENT_RACK as its `client.rack`.
+reads all committed events without a group, with CLIENT_RACK as its `client.rack`. These libraries also have
+`committed`, which reads them in the group NAME, and `transact`, which is like `produce`, but ends a transaction at the
+lines `commit` and `abort`.
 """
 
 from __future__ import annotations

@@ -18,10 +18,29 @@ def report(error: object, record: Any) -> None:  # noqa: ANN401 (most of a messa
     print(f"event {record.partition()} {offset} {record.key().decode()} {record.value().decode()}", flush=True)
 
 
+def transact(bootstrap: str, topic: str, name: str) -> None:
+    producer = confluent_kafka.Producer({"bootstrap.servers": bootstrap, "transactional.id": name})
+    producer.init_transactions()
+    producer.begin_transaction()
+    for value in map(str.strip, sys.stdin):
+        if value in ("commit", "abort"):
+            (producer.commit_transaction if value == "commit" else producer.abort_transaction)()
+            producer.begin_transaction()
+        else:
+            producer.produce(topic, value.encode(), name.encode(), on_delivery=report)
+            producer.flush()
+
+
 def main(mode: str, bootstrap: str, topic: str, name: str) -> None:
+    if mode == "transact":
+        transact(bootstrap, topic, name)
+        return
     if mode != "produce":
         rack = os.environ.get("CLIENT_RACK", "")
-        consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap, "group.id": name, "client.rack": rack})
+        settings: dict[str, Any] = {"bootstrap.servers": bootstrap, "group.id": name, "client.rack": rack}
+        if mode == "committed":
+            settings["auto.offset.reset"] = "earliest"
+        consumer = confluent_kafka.Consumer(settings)
         if mode == "assign":
             partitions = consumer.list_topics(topic).topics[topic].partitions
             consumer.assign([confluent_kafka.TopicPartition(topic, partition, 0) for partition in partitions])

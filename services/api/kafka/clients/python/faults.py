@@ -13,8 +13,9 @@ import signal
 import socket
 import threading
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from programs import Programs
@@ -75,23 +76,27 @@ class Proxy:
 
 
 class Node:
-    def __init__(self, programs: Programs, region: str, resources: ExitStack) -> None:
-        self.programs, self.region, self.id = programs, region, REGIONS.index(region) + 1
+    def __init__(self, programs: Programs, region: str, resources: ExitStack, zone: int = 0) -> None:
+        """Zones are numbered from 1, and are for a cluster with one region."""
+        self.programs, self.region, self.zone = programs, region, zone
+        self.id, self.name = zone or REGIONS.index(region) + 1, f"{region}{zone or ''}"
         self.ports = {name: reserve_port(resources) for name in ("client", "peer", "admin", "kafka")}
         self.peer_proxy_port, self.kafka_proxy_port = reserve_port(resources), reserve_port(resources)
         self.endpoint, self.kafka = f"http://{HOST}:{self.ports['client']}", f"{HOST}:{self.ports['kafka']}"
-        self.config_path = programs.directory / f"node-{region}.toml"
+        self.config_path = programs.directory / f"node-{self.name}.toml"
         self.connected = threading.Event()
         self.connected.set()
 
     def format(self, cluster_id: uuid.UUID, founders: list[Node]) -> None:
-        lines = ["[node]", f"id = {self.id}", f'region = "{self.region}"', f'data = "data-{self.region}"']
+        lines = ["[node]", f"id = {self.id}", f'region = "{self.region}"', f'data = "data-{self.name}"']
+        lines += [f'zone = "zone-{self.zone}"'] if self.zone else []
         lines += ["[listen]", *(f'{name} = "{HOST}:{port}"' for name, port in self.ports.items())]
         lines += ["[storage]", 'file_bytes = "16MiB"', "[auth]", "required = false"]
-        lines += ["[wan]", 'us-eu = "80ms"', 'us-ap = "80ms"', 'eu-ap = "80ms"']
+        lines += [] if self.zone else ["[wan]", 'us-eu = "80ms"', 'us-ap = "80ms"', 'eu-ap = "80ms"']
         lines += ["[cluster]", f'uuid = "{cluster_id}"', 'founding_delay = "0s"']
-        for node in founders:
+        for node in founders[:1] if self.zone else founders:
             lines += ["[[cluster.regions]]", f"id = {node.id}", f'name = "{node.region}"', "shards = 4"]
+        for node in founders:
             lines += ["[[cluster.nodes]]", f"id = {node.id}", f'region = "{node.region}"']
             lines += [f'peer = "http://{HOST}:{node.peer_proxy_port}"', f'client = "{node.endpoint}"']
         self.config_path.write_text("\n".join(lines))
@@ -99,7 +104,7 @@ class Node:
 
     def start(self) -> None:
         command = [os.environ["MERIDIAN_BIN"], "serve", "--config", str(self.config_path)]
-        self.process = self.programs.run(f"node-{self.region}.log", command)
+        self.process = self.programs.run(f"node-{self.name}.log", command)
 
     def run(self, command: str) -> str:
         """Runs the CLI against this node, and waits for the node if it is starting."""
@@ -118,6 +123,18 @@ class Node:
                     yield os.readlink(descriptor)
 
 
+def gates_of(nodes: Collection[Node], connection: socket.socket) -> list[threading.Event]:
+    """Returns the gates of both nodes of a peer connection. All nodes connect from the same IP address."""
+    ports = [connection.getpeername()[1], connection.getsockname()[1]]
+    rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines()[1:])
+    sockets = {f"socket:[{row[9]}]" for row in rows if [int(end[-4:], 16) for end in row[1:3]] == ports}
+    target = next(node for node in nodes if node.peer_proxy_port == ports[1])
+    for source in nodes:
+        if sockets.intersection(source.open_files()):
+            return [] if source is target else [source.connected, target.connected]
+    raise ConnectionAbortedError("the node has already closed this connection")
+
+
 class DrillCluster:
     """A cluster whose default tenant has `--survive region`. Its first home is us."""
 
@@ -128,22 +145,12 @@ class DrillCluster:
         for node in self.nodes.values():
             node.format(cluster_id, list(self.nodes.values()))
             node.start()
+        gates = partial(gates_of, self.nodes.values())
         for node in self.nodes.values():
-            resources.callback(Proxy(node.peer_proxy_port, node.ports["peer"], self.gates_of).close)
+            resources.callback(Proxy(node.peer_proxy_port, node.ports["peer"], gates).close)
         for node in self.nodes.values():
             node.run("stream list")
         self.nodes["us"].run("tenant update default --survive region --home us")
-
-    def gates_of(self, connection: socket.socket) -> list[threading.Event]:
-        """Returns the gates of both nodes of a peer connection. All nodes connect from the same IP address."""
-        ports = [connection.getpeername()[1], connection.getsockname()[1]]
-        rows = map(str.split, Path("/proc/net/tcp").read_text().splitlines()[1:])
-        sockets = {f"socket:[{row[9]}]" for row in rows if [int(end[-4:], 16) for end in row[1:3]] == ports}
-        target = next(node for node in self.nodes.values() if node.peer_proxy_port == ports[1])
-        for source in self.nodes.values():
-            if sockets.intersection(source.open_files()):
-                return [] if source is target else [source.connected, target.connected]
-        raise ConnectionAbortedError("the node has already closed this connection")
 
     def others(self, region: str) -> list[Node]:
         return [node for node in self.nodes.values() if node.region != region]

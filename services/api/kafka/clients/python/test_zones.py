@@ -20,11 +20,10 @@ from confluent_kafka.admin import AdminClient
 from applications import LIBRARIES, Application
 from libraries import nodes
 from programs import Programs
-from regions import TIMEOUT_SECONDS, meridian, numbered, send, wait_until
+from regions import meridian, numbered, send, wait_until
 
 PARTITIONS = 8
 ZONE_NODE = 1
-REDIRECT_INTERVAL_SECONDS = 60
 
 
 def us_nodes() -> list[dict[str, Any]]:
@@ -68,12 +67,12 @@ class Consumers:
         self.round_trip()
         return [counter(node, name) - start for node, start in zip(us_nodes(), before)]
 
-    def wait_until_in_zone(self, timeout_seconds: float = TIMEOUT_SECONDS) -> None:
+    def wait_until_in_zone(self) -> None:
         def is_in_zone() -> bool:
             delivered = self.increases("delivered_events")
             return sum(delivered) == delivered[ZONE_NODE]
 
-        wait_until(is_in_zone, lambda: f"reads in zone b only: {self.increases('delivered_events')}", timeout_seconds)
+        wait_until(is_in_zone, lambda: f"reads in zone b only: {self.increases('delivered_events')}")
 
     def check_offsets(self) -> None:
         for application in self.applications:
@@ -117,7 +116,7 @@ def test_leaves_a_killed_or_draining_replica(java: Programs) -> None:
     os.kill(killed := us_nodes()[ZONE_NODE]["pid"], signal.SIGKILL)
     wait_until(is_ready, "the restarted node to serve consumers")
     # librdkafka has dropped the killed broker. The first redirect only makes it refresh its metadata.
-    consumers.wait_until_in_zone(TIMEOUT_SECONDS + REDIRECT_INTERVAL_SECONDS)
+    consumers.wait_until_in_zone()
 
     meridian(f"node drain {us_nodes()[ZONE_NODE]['id']} --yes", "us")
     wait_until(lambda: consumers.increases("delivered_events")[ZONE_NODE] == 0, "consumers to leave the draining node")

@@ -277,6 +277,19 @@ impl FetchCollector {
         }
     }
 
+    /// Whether the response has neither batches nor redirects.
+    pub fn is_idle(&self) -> bool {
+        self.partitions
+            .iter()
+            .flatten()
+            .all(|read| read.budget.used_bytes == 0 && read.preferred_replica.is_none())
+    }
+
+    /// Fails the partitions that have no error yet.
+    pub fn fail_partitions(&mut self, error: ResponseError) {
+        self.partitions.iter_mut().filter(|read| read.is_ok()).for_each(|read| *read = Err(error));
+    }
+
     /// Returns the partitions that can take more data, with their indexes.
     fn partitions_with_room(&self) -> impl Iterator<Item = (usize, &PartitionReadState)> {
         let indexed_partitions = self.partitions.iter().enumerate();

@@ -27,7 +27,8 @@ use crate::fetch_sessions::{
     FetchSessions, PartitionFetchParams, PartitionKey, PartitionResponses, TopicRef,
 };
 use crate::gap_notices::GapNotices;
-use crate::session::{RecentRedirects, Session};
+use crate::redirects::RecentRedirects;
+use crate::session::Session;
 use crate::topic::names::{self, Topic};
 use crate::topic::{find, internal};
 
@@ -90,6 +91,11 @@ async fn handle_fetch<C: Caller>(
         collector.redirect_partitions(|topic, lane| selector.redirect(caller, topic, lane));
     }
     collect_batches(caller, &mut collector, options.min_bytes, deadline).await;
+    // No event can arrive here, and only an error makes the client refresh its metadata.
+    if collector.is_idle() && !caller.brokers_of_lost_zones().is_empty() && recent_redirects.try_other_zones()
+    {
+        collector.fail_partitions(ResponseError::NotLeaderOrFollower);
+    }
     collector
         .gap_resume_offsets()
         .iter()

@@ -1,20 +1,13 @@
 //! Sends a consumer that sets `client.rack` to a replica in that zone (KIP-392), and back to the leader if that replica
 //! falls behind. Any node can serve any partition, so a client that ignores a redirect still gets its events.
 
-use std::time::Duration;
-
 use kafka_protocol::messages::BrokerId;
 use meridian_types::{Lane, NodeId};
-use tokio::time::Instant;
 
 use crate::backend::{Caller, ClusterInfo};
-use crate::session::RecentRedirects;
+use crate::redirects::RecentRedirects;
 use crate::topic::names::Topic;
 use crate::topics::replicas::{PartitionReplicas, broker_id, stored_lane};
-
-/// A client that returns sooner after a redirect is served here: it cannot reach the replica, or needs the leader to
-/// confirm OFFSET_OUT_OF_RANGE. librdkafka also backs off after redirects that are less than a minute apart.
-pub(super) const MIN_REDIRECT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Chooses the replicas for the partitions of one fetch.
 pub(super) struct ReplicaSelector<'a> {
@@ -30,7 +23,7 @@ impl<'a> ReplicaSelector<'a> {
         if rack.is_empty() {
             return None;
         }
-        recent.0.lock().retain(|_, redirected_at| redirected_at.elapsed() < MIN_REDIRECT_INTERVAL);
+        recent.remove_expired();
         let cluster = caller.cluster_info();
         let in_zone = cluster
             .brokers
@@ -49,13 +42,13 @@ impl<'a> ReplicaSelector<'a> {
 
     /// Returns `None` if this node should serve the partition.
     pub fn redirect(&self, caller: &impl Caller, topic: &Topic, lane: Lane) -> Option<BrokerId> {
-        if self.zone_nodes.is_empty() || topic.is_internal() || self.recent.0.lock().contains_key(&lane) {
+        if !self.recent.may_redirect_fetch(lane) || self.zone_nodes.is_empty() || topic.is_internal() {
             return None;
         }
         let replicas = PartitionReplicas::look_up(caller, topic, lane.partition.0, &self.cluster);
         let is_read_replica = |node| caller.is_read_replica(node, stored_lane(topic, lane.partition.0));
         let redirect = choose(self.cluster.local_node, &self.zone_nodes, &replicas, is_read_replica)?;
-        self.recent.0.lock().insert(lane, Instant::now());
+        self.recent.record_redirect(lane);
         Some(redirect)
     }
 }

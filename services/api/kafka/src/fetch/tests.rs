@@ -12,6 +12,7 @@ use meridian_types::{Lane, Partition};
 use super::*;
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, build_batch};
 use crate::messages::LENGTH_PREFIX_BYTES;
+use crate::redirects::{MIN_REDIRECT_BACKOFF, OTHER_ZONES_PERIOD};
 
 /// A client of the stream `orders`, which has three partitions.
 struct TestClient {
@@ -355,8 +356,29 @@ async fn redirects_at_once_but_serves_a_client_that_returns() {
     assert_eq!(redirects_of(fetch("b").await), [(2, 1, vec![])]);
     assert_eq!(redirects_of(fetch("b").await), [(-1, 1, vec![0])]);
     assert_eq!(started_at.elapsed(), Duration::ZERO);
-    sleep(read_replica::MIN_REDIRECT_INTERVAL).await;
+    sleep(MIN_REDIRECT_BACKOFF).await;
     assert_eq!(redirects_of(fetch("b").await), [(2, 1, vec![])]);
+    // The doubled backoff starts when the client returns, however long it has tried to connect.
+    sleep(MIN_REDIRECT_BACKOFF * 15).await;
+    for _ in 0..2 {
+        assert_eq!(redirects_of(fetch("b").await), [(-1, 1, vec![0])]);
+        sleep(MIN_REDIRECT_BACKOFF).await;
+    }
+    assert_eq!(redirects_of(fetch("b").await), [(2, 1, vec![])]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_without_other_zones_serves_its_events_and_sends_idle_clients_away_in_turns() {
+    let client = TestClient::new();
+    client.backend.set_zones(&["a", "b", "c"], &[]);
+    client.backend.lose_other_zones();
+    client.append(0, &["a"]);
+    let not_leader = ResponseError::NotLeaderOrFollower.code();
+    for (offset, error_code) in [(0, 0), (1, not_leader), (1, 0), (1, not_leader)] {
+        let response = client.fetch(fetch_request("orders", &[(0, offset)]).with_max_wait_ms(0)).await;
+        assert_eq!(response.responses[0].partitions[0].error_code, error_code);
+        sleep(OTHER_ZONES_PERIOD).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@ use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{BrokerId, FindCoordinatorRequest, FindCoordinatorResponse};
 
 use super::str_bytes;
+use crate::redirects::shuffled_brokers_of_lost_zones;
 use crate::session::Session;
 use crate::{Broker, Caller, group_ids, transactions};
 
@@ -74,7 +75,9 @@ fn find_coordinator_broker<C: Caller>(
     };
     let name =
         group_ids::parse_group_name(name).map_err(|error| (ResponseError::InvalidGroupId, error.message))?;
-    if let Some(broker) = caller.redirect_brokers().pop() {
+    if let Some(broker) =
+        caller.redirect_brokers().pop().or_else(|| shuffled_brokers_of_lost_zones(caller).pop())
+    {
         return Ok(broker);
     }
     let node = caller.coordinator(name.as_str());

@@ -24,6 +24,7 @@ use super::names::Topic;
 use super::permissions::AuthorizedOperations;
 use super::replicas::{PartitionReplicas, broker_id};
 use super::{admin, find, join_with_concurrency_limit, names};
+use crate::redirects::shuffled_brokers_of_lost_zones;
 use crate::session::Session;
 use crate::{Broker, Caller, ClusterInfo, error_codes};
 
@@ -39,11 +40,19 @@ pub(crate) async fn handle_metadata<C: Caller>(
     request: MetadataRequest,
 ) -> MetadataResponse {
     let mut response = build_metadata(session.caller(), version, request).await;
-    redirect(&mut response, &session.caller().redirect_brokers());
+    let mut brokers = session.caller().redirect_brokers();
+    if brokers.is_empty() {
+        // Clients forget the brokers that are not listed, and would never leave a zone that is cut off.
+        brokers = shuffled_brokers_of_lost_zones(session.caller());
+        if !brokers.is_empty() && !session.recent_redirects().try_other_zones() {
+            return response;
+        }
+    }
+    redirect(&mut response, &brokers);
     response
 }
 
-/// Makes other regions' `brokers` the leaders and the controller, if there are any. This node stays listed, so that a
+/// Makes other regions' or zones' `brokers` the leaders and the controller, if there are any. This node stays listed, so that a
 /// client that cannot reach them can return.
 fn redirect(response: &mut MetadataResponse, brokers: &[Broker]) {
     let Some(controller) = brokers.first() else { return };

@@ -309,6 +309,12 @@ pub trait Caller: Clone + Send + Sync + 'static {
         std::future::pending()
     }
 
+    /// Returns the brokers of other zones that this node does not reach. Empty unless the node
+    /// has a zone, and has lost contact with a majority of its region.
+    fn brokers_of_lost_zones(&self) -> Vec<Broker> {
+        Vec::new()
+    }
+
     /// Returns the other regions' brokers that the client should use. Empty unless this region is cut off.
     fn redirect_brokers(&self) -> Vec<Broker> {
         Vec::new()

@@ -155,9 +155,16 @@ impl AuthenticatedNodeBackend {
 
     /// Returns the live nodes that have a Kafka address for `extra_listener`, or for the default listener.
     fn brokers(&self, extra_listener: Option<&str>) -> Vec<Broker> {
+        self.to_brokers(self.backend.0.0.region.kafka_addresses().into_iter(), extra_listener)
+    }
+
+    fn to_brokers(
+        &self,
+        addresses: impl Iterator<Item = (NodeId, String)>,
+        extra_listener: Option<&str>,
+    ) -> Vec<Broker> {
         let region = &self.backend.0.0.region;
         let extra_addresses = extra_listener.map(|name| region.listener_addresses(name));
-        let addresses = region.kafka_addresses().into_iter();
         let to_broker = |(node, default_address): (NodeId, String)| {
             let address = match &extra_addresses {
                 Some(extra_addresses) => &extra_addresses.get(&node)?.kafka,
@@ -495,6 +502,14 @@ impl Caller for AuthenticatedNodeBackend {
                 redirects.contains_key(&domain.tenant) && !self.sees_excluded_streams(&domain)
             })
             .await;
+    }
+
+    fn brokers_of_lost_zones(&self) -> Vec<Broker> {
+        let addresses = self.backend.0.0.region.kafka_addresses_of_lost_zones();
+        if addresses.is_empty() {
+            return Vec::new();
+        }
+        self.to_brokers(addresses.into_iter(), self.extra_listener_name.as_deref())
     }
 
     fn redirect_brokers(&self) -> Vec<Broker> {

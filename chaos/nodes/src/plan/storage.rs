@@ -4,6 +4,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
+use super::moves::FIRST_MOVING_SEED;
 use super::{Action, Plan, Workload, pick};
 
 /// Gives the options their own generator, so that they do not change the rest of a seed's plan.
@@ -30,6 +31,17 @@ pub struct StorageOptions {
     pub diverges_mirrors: bool,
     /// Whether the cluster imports one of its own topics after the workloads.
     pub imports_topic: bool,
+    /// Restricts new streams after the workloads.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub move_scenario: Option<MoveScenario>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MoveScenario {
+    Relocation,
+    Repair,
+    BucketRecovery,
+    Backup,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,7 +87,8 @@ impl StorageOptions {
         };
         let restores_shards = keeps_all_nodes && plan.nodes_per_region == 5;
         let diverges_mirrors = plan.workloads.len() == 1 && can_diverge(plan);
-        Self {
+        let mut options = Self {
+            move_scenario: None,
             backs_up_bank,
             kills_restores: random.random_bool(0.4) && (backs_up_bank || plan.runs(Workload::Backup)),
             damage: if is_damaged { damage } else { FlippedBit },
@@ -90,7 +103,18 @@ impl StorageOptions {
                 && can_import(plan)
                 && !restores_shards
                 && !diverges_mirrors,
+        };
+        if plan.seed >= FIRST_MOVING_SEED
+            && diverges_mirrors
+            && keeps_all_nodes
+            && plan.regions == 3
+            && random.random_bool(0.6)
+        {
+            use MoveScenario::*;
+            options.move_scenario = Some(pick(random, &[Relocation, Repair, BucketRecovery, Backup]));
+            options.diverges_mirrors = false;
         }
+        options
     }
 
     pub(super) fn validate(self, plan: &Plan) -> Result<(), &'static str> {
@@ -104,13 +128,17 @@ impl StorageOptions {
             )
         } else if self.diverges_mirrors && !can_diverge(plan) {
             Err("diverges_mirrors needs several regions of one node, min_regions 1 and no automatic_failover")
+        } else if self.move_scenario.is_some()
+            && (plan.regions != 3 || self.diverges_mirrors || !can_diverge(plan))
+        {
+            Err("move_scenario needs three regions and the conditions of diverges_mirrors, which it excludes")
         } else {
             Ok(())
         }
     }
 
     /// The texts for a plan's heading, and whether each applies.
-    pub(super) fn labels(self) -> [(bool, &'static str); 14] {
+    pub(super) fn labels(self) -> [(bool, &'static str); 18] {
         [
             (self.backs_up_bank, "bank backup"),
             (self.kills_restores, "killed restore"),
@@ -126,6 +154,10 @@ impl StorageOptions {
             (self.restores_under_load, "shard restore under load"),
             (self.diverges_mirrors, "diverged mirror"),
             (self.imports_topic, "kafka import"),
+            (self.move_scenario == Some(MoveScenario::Relocation), "relocation"),
+            (self.move_scenario == Some(MoveScenario::Repair), "repair of a custodian"),
+            (self.move_scenario == Some(MoveScenario::BucketRecovery), "recovery of a custodian"),
+            (self.move_scenario == Some(MoveScenario::Backup), "backups across a restriction"),
         ]
     }
 }
@@ -137,7 +169,8 @@ mod tests {
     #[test]
     fn each_storage_option_is_selectable() {
         for (_, text) in StorageOptions::default().labels() {
-            assert!((0..5000).any(|seed| Plan::from_seed(seed).mentions(text)), "{text}");
+            let mut seeds = (0..5000).chain((FIRST_MOVING_SEED..).take(20_000));
+            assert!(seeds.any(|seed| Plan::from_seed(seed).mentions(text)), "{text}");
         }
     }
 }

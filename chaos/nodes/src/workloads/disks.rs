@@ -2,6 +2,7 @@
 
 mod import;
 mod mirrors;
+mod moves;
 mod shards;
 mod transactions;
 
@@ -50,6 +51,10 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     if options.diverges_mirrors {
         in_time(context, Progress, "the mirror repair", Box::pin(mirrors::run(context))).await?;
     }
+    if let Some(scenario) = options.move_scenario {
+        let work = Box::pin(moves::run(context, scenario));
+        within(2 * TIME_LIMIT, context, Progress, "the moves", work).await?;
+    }
     if options.restores_shards {
         in_time(context, Progress, "the shard restore", Box::pin(shards::run(context))).await?;
     }
@@ -62,9 +67,19 @@ pub async fn in_time(
     what: &str,
     work: impl Future<Output = Result<(), Violation>>,
 ) -> Result<(), Violation> {
-    timeout(TIME_LIMIT, work).await.map_err(|_| {
+    within(TIME_LIMIT, context, invariant, what, work).await
+}
+
+async fn within(
+    limit: Duration,
+    context: &Context,
+    invariant: Invariant,
+    what: &str,
+    work: impl Future<Output = Result<(), Violation>>,
+) -> Result<(), Violation> {
+    timeout(limit, work).await.map_err(|_| {
         let output = context.cluster.unfinished_output();
-        invariant.violated(format!("{what} did not finish in {TIME_LIMIT:?}\n{output}").trim_end())
+        invariant.violated(format!("{what} did not finish in {limit:?}\n{output}").trim_end())
     })?
 }
 

@@ -21,16 +21,16 @@ use crate::workloads::events::read;
 use crate::workloads::writer::{POLL_INTERVAL, Writer, acknowledged_events};
 
 /// The origin may refuse some writes until the repair, so the clients give up after this time.
-const DIVERGED_WRITE_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const DIVERGED_WRITE_TIMEOUT: Duration = Duration::from_secs(15);
 
-struct Streams<'a> {
-    writer: Writer<'a>,
+pub(super) struct Streams<'a> {
+    pub writer: Writer<'a>,
     transactions: Option<Transactions<'a>>,
 }
 
 /// Readers of both streams, which keep their positions between reads.
-struct Readers<'a> {
-    native: Vec<(&'static str, Reading)>,
+pub(super) struct Readers<'a> {
+    pub native: Vec<(&'static str, Reading)>,
     kafka: Vec<PartitionReader<'a>>,
 }
 
@@ -77,15 +77,14 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     for readers in [&mut before_snapshot, &mut first_history, &mut second_history] {
         streams.require_all(readers, LossesAreReported).await?;
     }
-    let topic = streams.transactions.as_ref().map(|transactions| &transactions.topic);
-    for stream in [Some(&streams.writer.stream), topic].into_iter().flatten() {
+    for stream in streams.names() {
         operate(context, MirrorsAreRepaired, &format!("verify {stream} --wait 10s")).await?;
     }
     Ok(())
 }
 
 impl<'a> Streams<'a> {
-    async fn create(context: &'a Context) -> Result<Self, Violation> {
+    pub(super) async fn create(context: &'a Context) -> Result<Self, Violation> {
         let (writer, plan) = (Writer::create(context, "mirrors").await?, &context.cluster.plan);
         if plan.has(Action::AddPartitions) {
             writer.publish_markers().await;
@@ -98,6 +97,11 @@ impl<'a> Streams<'a> {
         Ok(Self { writer, transactions })
     }
 
+    pub(super) fn names(&self) -> Vec<&str> {
+        let topic = self.transactions.as_ref().map(|transactions| transactions.topic.as_str());
+        [self.writer.stream.as_str()].into_iter().chain(topic).collect()
+    }
+
     /// Lets the timeline show to which history a number belongs.
     fn progress(&self) -> String {
         let transactions = self.transactions.as_ref().map_or(0, Transactions::started_count);
@@ -105,7 +109,7 @@ impl<'a> Streams<'a> {
     }
 
     /// Writes a random amount, so that either history can be the longer one.
-    async fn write(&self, regions: &[&str]) {
+    pub(super) async fn write(&self, regions: &[&str]) {
         for _ in 0..rand::random_range(1..=4_u32) {
             join_all(regions.iter().map(|region| async move {
                 while Box::pin(self.publish_to_each_partition(region)).await.is_none() {
@@ -133,7 +137,7 @@ impl<'a> Streams<'a> {
         Some(())
     }
 
-    fn readers(&self, regions: &[&'static str], name: &str) -> Readers<'a> {
+    pub(super) fn readers(&self, regions: &[&'static str], name: &str) -> Readers<'a> {
         let mut readers = Readers { native: Vec::new(), kafka: Vec::new() };
         for &region in regions {
             readers.native.push((region, Reading::new(format!("{name} in {region}"))));
@@ -144,7 +148,7 @@ impl<'a> Streams<'a> {
         readers
     }
 
-    fn missing_events(&self, reading: &Reading) -> BTreeSet<usize> {
+    pub(super) fn missing_events(&self, reading: &Reading) -> BTreeSet<usize> {
         let (sent, received) = (self.writer.sent(), reading.numbers());
         acknowledged_events(&sent)
             .map(|(number, _)| number)
@@ -163,7 +167,11 @@ impl<'a> Streams<'a> {
     }
 
     /// Continues the readers until they have every acknowledged event and confirmed commit.
-    async fn require_all(&self, readers: &mut Readers<'_>, invariant: Invariant) -> Result<(), Violation> {
+    pub(super) async fn require_all(
+        &self,
+        readers: &mut Readers<'_>,
+        invariant: Invariant,
+    ) -> Result<(), Violation> {
         self.read_events(readers, READ_TIMEOUT).await;
         self.writer.finish(None).pop().map_or(Ok(()), Err)?;
         for (_, reading) in &readers.native {

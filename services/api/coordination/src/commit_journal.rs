@@ -28,7 +28,7 @@ const SETTLED_ROW: u8 = 2;
 /// Further commits are merged into the last record, so that the journal stays small during a long outage.
 const MAX_PENDING_RECORDS: usize = 4096;
 const MAX_MERGED_RECORD_BYTES: usize = 1 << 20;
-const NUMBERS_PER_SHARD_RESTORE: u64 = 1 << 40;
+const NUMBERS_PER_LOSS: u64 = 1 << 40;
 
 pub fn journal_key_prefix(tenant: TenantId) -> Vec<u8> {
     [&JOURNAL_KEY_PREFIX[..], &tenant.0.to_be_bytes()].concat()
@@ -138,9 +138,10 @@ impl CommitJournal {
         self.pending.values_mut().for_each(|commit| commit.log_ends = None);
     }
 
-    /// Skips the numbers of the records that a shard restore may have lost, because groups ignore a repeated number.
-    pub(crate) fn skip_lost_numbers(&mut self, last_shard_restore: u32) {
-        self.last_number = self.last_number.max(u64::from(last_shard_restore) * NUMBERS_PER_SHARD_RESTORE);
+    /// Skips the numbers of the records that shard restores may have lost, or tenant moves discarded, because groups ignore
+    /// a repeated number. `loss_count` counts those events.
+    pub fn skip_lost_numbers(&mut self, loss_count: u32) {
+        self.last_number = self.last_number.max(u64::from(loss_count) * NUMBERS_PER_LOSS);
     }
 
     /// Gives the record the next number, and returns the rows to write.

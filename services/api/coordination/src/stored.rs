@@ -11,6 +11,7 @@
 //! - 7: the commit journal (`commit_journal.rs`)
 //! - 8: content keys, in the shards of a restricted stream (`content_key.rs`)
 //! - 9: the fence of tenant moves (`tenant_move.rs`)
+//! - 12: the marker of the last rewrite for a restricted stream (`groups/restriction.rs`)
 //! - 252 and 253: seals and barriers of added partitions ([`meridian_storage::partition_barrier`])
 //! - 254: the [`barrier_row`]
 

@@ -1,8 +1,7 @@
 //! The state rows that take part in moving a tenant's groups, queues and transactions to other shards.
 
-use bytes::Bytes;
 use meridian_storage::StateRow;
-use meridian_types::TenantId;
+use meridian_types::{Seq, TenantId};
 use meridian_wire::Message as _;
 
 use crate::commit_journal::JOURNAL_KEY_PREFIX;
@@ -11,35 +10,42 @@ use crate::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, TRANSACTION_KEY_PR
 
 /// Rows up to this kind belong to a tenant, whose ID follows the kind in their keys.
 const LAST_TENANT_ROW_KIND: u8 = JOURNAL_KEY_PREFIX[0];
-pub const TENANT_MOVE_FENCE_KEY: &[u8] = &[9];
+pub const TENANT_MOVE_FENCE_PREFIX: [u8; 1] = [9];
 
-/// A shard's record of the last tenant move that it took part in.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// A shard's record of the last step of a tenant's move that it has completed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TenantMoveFence {
-    /// A node whose catalog has a lower coordinator generation must not coordinate the shard.
-    pub generation: u64,
-    /// The last step for which the shard has done its part.
-    pub completed_step: u64,
+    pub tenant: TenantId,
+    /// A leader whose catalog has not reached this step must not serve the tenant.
+    pub step: u64,
+    /// A seq that covers the rows which the step has written.
+    pub work_end: Seq,
 }
 
 impl TenantMoveFence {
+    pub fn key(tenant: TenantId) -> Vec<u8> {
+        [&TENANT_MOVE_FENCE_PREFIX[..], &tenant.0.to_be_bytes()].concat()
+    }
+
     pub fn to_row(self) -> StateRow {
-        let value = [self.generation.to_be_bytes(), self.completed_step.to_be_bytes()].concat();
-        StateRow { key: Bytes::from_static(TENANT_MOVE_FENCE_KEY), value: value.into() }
+        let value = [self.step.to_be_bytes(), self.work_end.0.to_be_bytes()].concat();
+        StateRow { key: Self::key(self.tenant).into(), value: value.into() }
     }
 
     pub fn from_row(row: &StateRow) -> Option<Self> {
-        let (generation, rest) = row.value.split_first_chunk::<8>()?;
-        let completed_step = u64::from_be_bytes(*rest.first_chunk::<8>()?);
-        Some(Self { generation: u64::from_be_bytes(*generation), completed_step })
+        let tenant = row.key.strip_prefix(&TENANT_MOVE_FENCE_PREFIX)?.first_chunk::<4>()?;
+        let (step, rest) = row.value.split_first_chunk::<8>()?;
+        Some(Self {
+            tenant: TenantId(u32::from_be_bytes(*tenant)),
+            step: u64::from_be_bytes(*step),
+            work_end: Seq(u64::from_be_bytes(*rest.first_chunk::<8>()?)),
+        })
     }
 }
 
-/// Returns the key prefixes of all of a tenant's rows. Main rows come last, because a log that has a group's main row
-/// must have its other rows.
+/// Returns the key prefixes of all of a tenant's rows.
 pub fn tenant_row_prefixes(tenant: TenantId) -> Vec<Vec<u8>> {
     (ROW_KIND_GROUP..=LAST_TENANT_ROW_KIND)
-        .rev()
         .map(|kind| [&[kind][..], &tenant.0.to_be_bytes()].concat())
         .collect()
 }
@@ -58,14 +64,14 @@ pub fn row_owner(key: &[u8]) -> Option<(TenantId, &str)> {
     Some((TenantId(u32::from_be_bytes([a, b, c, d])), name))
 }
 
-/// Returns the row as the target shard stores it. A handover's seq refers to the old log, and is no longer needed,
-/// because every region has the copy before it is used.
+/// Returns the row without the seqs and epochs of the source shards. A handover needs no seq, because every region has
+/// the copy before it is used.
 pub fn copy_of_row(row: StateRow) -> StateRow {
     if row.key.starts_with(&[ROW_KIND_GROUP])
         && let Some(mut group) = decode_group(&row.value)
-        && let Some(handover) = &mut group.handover
     {
-        handover.seq = 0;
+        group.handover.iter_mut().for_each(|handover| handover.seq = 0);
+        group.transaction_leader_epoch = 0;
         return StateRow { key: row.key, value: group.encode_to_vec().into() };
     }
     row
@@ -108,18 +114,20 @@ mod tests {
     }
 
     #[test]
-    fn a_copied_handover_loses_only_its_seq() {
-        let row = |seq| {
+    fn a_copied_group_loses_only_the_seqs_and_epochs_of_its_source() {
+        let row = |seq, transaction_leader_epoch| {
             let handover = Some(v1::GroupHandover { region: 2, term: 4, seq, ..Default::default() });
-            let value = v1::StoredGroup { term: 4, handover, ..Default::default() }.encode_to_vec();
+            let value = v1::StoredGroup { term: 4, handover, transaction_leader_epoch, ..Default::default() }
+                .encode_to_vec();
             StateRow { key: group().group_key().into(), value: value.into() }
         };
-        assert_eq!(copy_of_row(row(900)), row(0));
+        assert_eq!(copy_of_row(row(900, 7)), row(0, 0));
     }
 
     #[test]
     fn fence_encoding_is_stable() {
-        let fence = TenantMoveFence { generation: 2, completed_step: 5 };
+        let fence = TenantMoveFence { tenant: TENANT, step: 2, work_end: Seq(5) };
+        assert_eq!(fence.to_row().key[..], [9, 0, 0, 1, 0]);
         assert_eq!(fence.to_row().value[..], [0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5]);
         assert_eq!(TenantMoveFence::from_row(&fence.to_row()), Some(fence));
     }

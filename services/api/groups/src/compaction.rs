@@ -14,6 +14,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::errors::{commit_error_to_api, not_leader_error};
 use super::lookup::wait_until_commits_applied;
+use crate::content_keys::drop_unused_keys;
 use crate::manager::GroupManager;
 use meridian_reads::state_rows::StateRowQuery;
 
@@ -48,10 +49,23 @@ pub(crate) async fn compact_group_rows(
     shard: ShardId,
     moved_tenant: Option<TenantId>,
 ) -> Result<(), ApiError> {
+    compact(manager, shard, moved_tenant, moved_tenant.is_some()).await
+}
+
+/// Compacts a shard's rows, however few are obsolete.
+pub(crate) async fn rewrite_group_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
+    compact(manager, shard, None, true).await
+}
+
+async fn compact(
+    manager: &GroupManager,
+    shard: ShardId,
+    moved_tenant: Option<TenantId>,
+    is_forced: bool,
+) -> Result<(), ApiError> {
     // An incomplete copy has rows that look obsolete, and is purged by the next attempt.
-    if manager.catalog().state().active_tenant_move().is_some_and(|pending| pending.target.contains(shard.no))
-    {
-        return Ok(());
+    if manager.catalog().state().has_staged_rows(shard.no) {
+        return if is_forced { Err(not_leader_error()) } else { Ok(()) };
     }
     let _guard = manager.row_compaction_lock().lock().await;
     let has_moved =
@@ -70,7 +84,7 @@ pub(crate) async fn compact_group_rows(
         wait_until_commits_applied(&leader).await?;
     }
     let compaction_plan = plan_compaction(manager, shard).await?;
-    if moved_tenant.is_none() && !compaction_plan.should_compact() {
+    if !is_forced && !compaction_plan.should_compact() {
         return Ok(());
     }
     let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
@@ -103,7 +117,11 @@ async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<Compa
         (manager.catalog().state(), CompactionPlan::default(), None);
     loop {
         let rows = read_row_page(manager, shard, after).await?;
-        rows.iter().for_each(|row| compaction_plan.add_row(row, |stream| state.is_stream_deleted(stream)));
+        for row in &rows {
+            compaction_plan
+                .drop_if_discarded(row, |stream, number| state.is_generation_discarded(stream, number));
+            compaction_plan.add_row(row, |stream| state.is_stream_deleted(stream));
+        }
         after = next_page_key(&rows);
         if after.is_none() {
             break;
@@ -116,6 +134,7 @@ async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<Compa
     let removable_groups: Vec<_> =
         lookups.buffer_unordered(MAX_CONCURRENT_GROUP_LOOKUPS).try_collect().await?;
     removable_groups.iter().flatten().for_each(|id| compaction_plan.drop_tombstone(id));
+    drop_unused_keys(manager, shard, &mut compaction_plan).await?;
     Ok(compaction_plan)
 }
 

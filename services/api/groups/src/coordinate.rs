@@ -49,13 +49,13 @@ use super::routing::DELETED_TERM_KEY;
 use crate::content_keys::{encryption_key, handle_content_key_request};
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
-use crate::lag::{committed_origins, has_topic_per_origin, lag_origins, reported_cursor};
+use crate::lag::{committed_origins, has_topic_per_origin, lag_origins};
 use crate::majority_lease::{check_majority_lease, needs_majority_lease};
 use crate::manager::GroupManager;
 use crate::queue::load::load_queue_from_log;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState, QueueState};
 use crate::runtime::row_writer::{CommitError, WriteTicket};
-use crate::tenant_move::fence::check_serves_group;
+use crate::tenant_fence::{check_serves_tenant, load_tenant_fences, while_serving_tenant};
 
 /// The maximum duration of a long poll for a global group. It is short because the coordinator checks the group's
 /// status in other regions only between polls.
@@ -135,7 +135,10 @@ impl GroupManager {
         let domain_term = active_term(self, &id)?;
         // A replaced transaction coordinator must not overwrite the offsets that its successor has committed.
         if matches!(request.ask, Some(Ask::CommitOfTransaction(_) | Ask::JournalledCommit(_)))
-            && request.transaction_term != domain_term
+            && (request.transaction_term != domain_term
+                || request
+                    .transaction_move_count
+                    .is_some_and(|count| count != self.catalog().state().tenant_move_count(id.tenant)))
         {
             return Err(ApiError { reason: Reason::NotReady, ..home_unavailable_error() });
         }
@@ -147,15 +150,17 @@ impl GroupManager {
             return Err(not_leader_error());
         };
         let coordinator = self.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
-        if !matches!(request.ask, Some(Ask::ContentKey(_))) {
-            check_serves_group(self, &coordinator, id.tenant, &id.name).await?;
-        }
         // The answer is used only within this term of the domain, so it need not survive a cut.
         let is_term_query = domain_term.is_some()
             && matches!(&request.ask, Some(Ask::JournalledCommit(commit)) if commit.positions.is_empty());
         let ticket_at_start = domain_term.map(|_| coordinator.row_writer.last_queued_ticket());
-        let result =
-            Box::pin(self.run_operation(coordinator.clone(), id.clone(), domain_term, request)).await;
+        let is_in_stream_shard = matches!(request.ask, Some(Ask::ContentKey(_)));
+        let operation = Box::pin(self.run_operation(coordinator.clone(), id.clone(), domain_term, request));
+        let result = if is_in_stream_shard {
+            operation.await
+        } else {
+            while_serving_tenant(self, &coordinator, id.tenant, &id.name, operation).await
+        };
         let needs_confirmation = match &result {
             // The queue confirms leases itself, so that it can release them if that fails.
             Ok(Answer::Received(response)) => response.events.is_empty(),
@@ -341,6 +346,8 @@ impl GroupRequestContext<'_> {
         self.coordinator.memory_budget.check_room_for_group()?;
         wait_until_commits_applied(leader).await?;
         let (manager, local_region) = (self.manager, self.manager.shard_host().local_origin().region);
+        load_tenant_fences(manager, &self.coordinator).await?;
+        check_serves_tenant(&manager.catalog().state(), &self.coordinator, self.id.tenant, &self.id.name)?;
         let group_record = match self.group_cell.domain_term {
             Some(term) => Box::pin(adopt_group(self, term)).await?,
             None => manager.find_group(&self.id).await?,
@@ -612,7 +619,7 @@ impl GroupRequestContext<'_> {
             return group;
         }
         let group = v1::Group {
-            cursor: reported_cursor(&self.manager.catalog().state(), &stored).to_bytes().into(),
+            cursor: stored.resume_cursor(|_| true).to_bytes().into(),
             created_ms: stored.created_at.0,
             committed_ms: stored.last_commit_time().0,
             committed: commit::committed_positions(&stored),
@@ -746,7 +753,7 @@ impl GroupRequestContext<'_> {
             active_region: self.manager.local_node().region.to_string(),
             members: members.collect(),
             partitions: partitions.collect(),
-            cursor: reported_cursor(&self.manager.catalog().state(), group).to_bytes().into(),
+            cursor: group.resume_cursor(|_| true).to_bytes().into(),
             generation: group.generation,
             created_ms: group.created_at.0,
             committed_ms: group.last_commit_time().0,

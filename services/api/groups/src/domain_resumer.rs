@@ -25,7 +25,7 @@ const MAX_CONCURRENT_ADOPTIONS: usize = 64;
 
 type LedShards = BTreeMap<ShardId, LeaderEpoch>;
 
-/// One task for each tenant, revision of its domain, coordinator generation and set of led shards.
+/// One task for each tenant, revision of its domain, step of its move and set of led shards.
 /// Dropping a `JoinSet` aborts its task.
 #[derive(Default)]
 pub(crate) struct DomainResumer(BTreeMap<(TenantId, u64, u64, LedShards), JoinSet<()>>);
@@ -42,7 +42,8 @@ impl DomainResumer {
                 .filter(|shard| shard.origin == origin)
                 .filter_map(|shard| Some((shard, manager.shard_host().get(shard)?.progress().leader_epoch?)))
                 .collect();
-            let key = (domain.tenant, domain.revision, catalog.coordinator_generation(), led_shards.clone());
+            let move_step = catalog.tenant_move(domain.tenant).map_or(0, |pending| pending.step);
+            let key = (domain.tenant, domain.revision, move_step, led_shards.clone());
             let mut task = previous.remove(&key).unwrap_or_default();
             if task.is_empty() && !led_shards.is_empty() {
                 task.spawn(resume_domain(manager.clone(), domain.clone(), led_shards));

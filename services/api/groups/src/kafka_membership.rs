@@ -12,6 +12,7 @@ use crate::errors::{commit_error_to_api, home_unavailable_error};
 use crate::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
+use crate::tenant_fence::{check_serves_tenant, load_tenant_fences};
 
 /// Returns a Kafka group's stored membership. If the request carries a replacement, instead stores the replacement and
 /// returns an empty membership once the write is committed.
@@ -32,14 +33,14 @@ pub(crate) async fn read_or_replace_kafka_membership(
     let Some(replacement) = &request.replacement else {
         return match request.domain_term {
             Some(term) => Box::pin(adopt_membership(manager, coordinator, id, key, term)).await,
-            None => read_kafka_membership(manager, coordinator, key).await,
+            None => read_kafka_membership(manager, coordinator, id, key).await,
         };
     };
     let domain_term = request.domain_term.unwrap_or_default();
     let replacement = &v1::StoredKafkaMembership { domain_term, ..replacement.clone() };
     let write_ticket = {
         let _lock = coordinator.kafka_membership_write_lock.lock().await;
-        let current = read_kafka_membership(manager, coordinator, key.clone()).await?;
+        let current = read_kafka_membership(manager, coordinator, id, key.clone()).await?;
         if !is_active_term(manager, id, request.domain_term) {
             return Err(home_unavailable_error());
         }
@@ -72,7 +73,7 @@ async fn adopt_membership(
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
     let domain = domain_of_group(&manager.catalog().state(), id).cloned();
     let domain = domain.filter(|domain| domain.term == term).ok_or_else(home_unavailable_error)?;
-    let mut newest = read_kafka_membership(manager, coordinator, key.clone()).await?;
+    let mut newest = read_kafka_membership(manager, coordinator, id, key.clone()).await?;
     if newest.domain_term == term {
         return Ok(newest);
     }
@@ -81,7 +82,7 @@ async fn adopt_membership(
         newest = std::cmp::max_by_key(newest, mirrored, |membership| membership.domain_term);
     }
     let _lock = coordinator.kafka_membership_write_lock.lock().await;
-    let current = read_kafka_membership(manager, coordinator, key.clone()).await?;
+    let current = read_kafka_membership(manager, coordinator, id, key.clone()).await?;
     if newest.domain_term > term || !is_active_term(manager, id, Some(term)) {
         return Err(home_unavailable_error());
     }
@@ -119,6 +120,7 @@ async fn read_mirrored_membership(
 async fn read_kafka_membership(
     manager: &GroupManager,
     coordinator: &Coordinator,
+    id: &GroupId,
     membership_key: Vec<u8>,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
     coordinator
@@ -127,6 +129,8 @@ async fn read_kafka_membership(
         .await
         .map_err(commit_error_to_api)?;
     wait_until_commits_applied(&coordinator.shard_leader).await?;
+    load_tenant_fences(manager, coordinator).await?;
+    check_serves_tenant(&manager.catalog().state(), coordinator, id.tenant, &id.name)?;
     let rows = manager.scan_state_rows(membership_key, coordinator.shard_leader.id).await?;
     Ok(stored::decode_membership(rows.first()))
 }

@@ -1,12 +1,13 @@
 //! Computes a group's lag: the events that its members have yet to receive.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_coordination::group::Group;
 use meridian_coordination::subscription::{OriginFilter, are_kafka_notes};
 use meridian_gateway::late_events::resolve_late_batches;
+use meridian_gateway::regional_history::hide_superseded_history;
 use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_storage::index::TransactionStatus;
@@ -233,6 +234,8 @@ impl GroupManager {
                     Box::pin(resolve_late_batches(self.gateway(), home, lane, next_offset, batches));
                 batches = resolved.await.ok().flatten().ok_or(next_offset)?;
             }
+            let visible = Box::pin(hide_superseded_history(self.gateway(), lane, next_offset, batches));
+            batches = visible.await.ok().flatten().ok_or(next_offset)?;
             let hidden_count = batches.iter().take_while(|batch| is_hidden(batch)).count();
             next_offset = batches[..hidden_count].last().map_or(next_offset, LaneBatch::next_offset);
             if let Some(visible) =
@@ -263,33 +266,6 @@ pub fn lag_origins(catalog: &Catalog, group: &Group) -> OriginFilter {
         None if group.members.is_empty() && are_kafka_notes(notes()) => committed_origins(group),
         _ => OriginFilter::default(),
     }
-}
-
-/// Returns a group's position. A Kafka group that read only some regions' topics before its stream was converted starts
-/// after the other regions' events that now precede those. Otherwise it would receive its own events again.
-pub(crate) fn reported_cursor(catalog: &Catalog, group: &Group) -> Cursor {
-    let mut cursor = group.resume_cursor(|_| true);
-    let Some(history) = catalog.homes().regional_history(cursor.stream) else { return cursor };
-    // Since the conversion, only a Meridian client can have changed the subscription, to all origins.
-    let notes = || group.committed_lane_positions().map(|position| position.offset_metadata);
-    let subscribed = match &group.subscription {
-        Some(subscription) => subscription.0.clone(),
-        None if are_kafka_notes(notes()) => committed_origins(group).0,
-        None => BTreeSet::new(),
-    };
-    if subscribed.is_empty() || group.queue_settings.is_some() {
-        return cursor;
-    }
-    let committed: BTreeSet<Lane> = group.committed_lane_positions().map(|position| position.lane).collect();
-    for &lane in &committed {
-        let origins = history.regional_segments().map(|segment| segment.origin);
-        for origin in origins.take_while(|&origin| {
-            !subscribed.contains(&origin) && !committed.contains(&Lane { origin, ..lane })
-        }) {
-            cursor.advance(origin, lane.partition, history.regional_end(lane.partition, origin));
-        }
-    }
-    cursor
 }
 
 /// A home stream or an ordered stream is a single topic.

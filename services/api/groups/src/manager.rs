@@ -44,12 +44,7 @@ impl GroupManager {
     pub fn new(gateway: Gateway, max_bytes: u64) -> Self {
         let latest_hlcs = LatestHlcReader::new(gateway.shard_host().clone(), gateway.catalog().clone());
         let state = GroupManagerState {
-            coordinators: Coordinators::new(
-                gateway.catalog().clone(),
-                gateway.shared_clock(),
-                latest_hlcs,
-                max_bytes,
-            ),
+            coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
             row_compaction_lock: tokio::sync::Mutex::default(),
             home_node_selector: HomeNodeSelector::default(),
             catch_up_estimator: CatchUpEstimator::default(),

@@ -95,8 +95,10 @@ impl ShardReceipts {
     }
 }
 
-fn issuers(catalog: &Catalog, shard: ShardId) -> impl Iterator<Item = Origin> {
-    regions_of_shard(catalog, shard.no).map(|region| region.origin())
+fn issuers(catalog: &Catalog, tenant: TenantId, shard: ShardId) -> impl Iterator<Item = Origin> {
+    regions_of_shard(catalog, shard.no)
+        .filter(move |region| catalog.counts_for_domain(tenant, region.id))
+        .map(|region| region.origin())
 }
 
 impl Receipts {
@@ -155,11 +157,17 @@ impl Receipts {
         receipts.filter(|(_, receipt)| receipt.seq >= seq).map(|(issuer, _)| *issuer).collect()
     }
 
-    /// Returns how far `copies` regions store a shard. A cut of a home stream can still exclude those frames.
-    pub fn stored_seq(&self, catalog: &Catalog, shard: ShardId, copies: u32) -> Option<Seq> {
+    /// Returns how far `copies` of a domain's regions store a shard. A cut of a home stream can still exclude those frames.
+    pub fn stored_seq(
+        &self,
+        catalog: &Catalog,
+        tenant: TenantId,
+        shard: ShardId,
+        copies: u32,
+    ) -> Option<Seq> {
         let shards = self.shards.lock();
         let receipts = shards.get(&shard).filter(|receipts| receipts.era == catalog.shard_era(shard))?;
-        receipts.stored_seq(shard.origin, issuers(catalog, shard), copies, u64::MAX)
+        receipts.stored_seq(shard.origin, issuers(catalog, tenant, shard), copies, u64::MAX)
     }
 
     /// Returns the seq up to which every cut that can end the domain's term contains a shard of its home. It never
@@ -176,8 +184,12 @@ impl Receipts {
             catalog.homes().domain_revision()
         };
         if domain.is_active_in(shard.origin)
-            && let Some(seq) =
-                receipts.stored_seq(shard.origin, issuers(catalog, shard), copies, max_revision)
+            && let Some(seq) = receipts.stored_seq(
+                shard.origin,
+                issuers(catalog, domain.tenant, shard),
+                copies,
+                max_revision,
+            )
         {
             let confirmed = receipts.confirmed.entry(domain.tenant).or_default();
             *confirmed = (domain.term, seq).max(*confirmed);

@@ -167,7 +167,9 @@ async fn wait_until_own_logs_survive(
     }
     for shard in catalog.shards_of_domain(domain.tenant, admin.shard_host().local_origin()) {
         let mut receipts = admin.receipts().watch(shard);
-        while admin.receipts().stored_seq(catalog, shard, copies) < log_ends.get(&shard).copied() {
+        while admin.receipts().stored_seq(catalog, domain.tenant, shard, copies)
+            < log_ends.get(&shard).copied()
+        {
             let _ = receipts.changed().await;
         }
     }

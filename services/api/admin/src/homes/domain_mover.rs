@@ -296,7 +296,7 @@ async fn are_copies_current(admin: &Admin, domain: &FailoverDomain, copies: u32,
     let catch_up = async {
         for (shard, end) in ends {
             let mut receipts = admin.receipts().watch(shard);
-            while admin.receipts().stored_seq(&catalog, shard, copies) < Some(end) {
+            while admin.receipts().stored_seq(&catalog, domain.tenant, shard, copies) < Some(end) {
                 let _ = receipts.changed().await;
             }
         }

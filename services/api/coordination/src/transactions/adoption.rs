@@ -80,6 +80,15 @@ impl TransactionTable {
         self.tenant_transactions(tenant).cloned().collect()
     }
 
+    /// Discards a tenant that has moved to another shard, without writing any rows.
+    pub fn forget_tenant(&mut self, tenant: TenantId) {
+        for row in self.rows(tenant) {
+            self.remove_from_indexes(&(tenant, row.id));
+        }
+        self.journals.remove(&tenant);
+        self.versions.remove(&tenant);
+    }
+
     /// Whether adding `lanes` to a transaction would take its tenant past [`MAX_TRANSACTION_LANES_PER_DOMAIN`].
     pub fn would_overflow_cut(&self, key: &TransactionKey, lanes: &[Lane]) -> bool {
         let unfinished = self.open_transactions.keys().chain(self.ending_transactions.keys());

@@ -39,18 +39,18 @@ pub async fn run_queue_resumer(manager: GroupManager) {
             }
         }
         let local_origin = manager.shard_host().local_origin();
-        let generation = manager.catalog().state().coordinator_generation();
+        let move_step = manager.catalog().state().last_tenant_move_step();
         for shard in manager.shard_host().all_shards() {
             let leader_epoch = shard.progress().leader_epoch.filter(|_| shard.id.origin == local_origin);
             let Some(epoch) =
-                leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(&(*epoch, generation)))
+                leader_epoch.filter(|epoch| resumed_epochs.get(&shard.id) != Some(&(*epoch, move_step)))
             else {
                 continue;
             };
             let resume_future = Box::pin(resume_queues(&manager, shard.id));
             match tokio::time::timeout(RESUME_QUEUES_TIMEOUT, resume_future).await {
                 Ok(Ok(())) => {
-                    resumed_epochs.insert(shard.id, (epoch, generation));
+                    resumed_epochs.insert(shard.id, (epoch, move_step));
                 }
                 // Only log the failure, because the next tick retries.
                 Ok(Err(error)) => {

@@ -1,6 +1,6 @@
 //! Holds the groups and work queues of the shards that this node leads, each behind its own lock.
 //!
-//! A coordinator never outlives its leader epoch or its generation, and stops after a log write fails.
+//! A coordinator never outlives its leader epoch, and stops after a log write fails.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicUsize;
@@ -12,15 +12,14 @@ use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::TransactionTable;
-use meridian_metadata::CatalogHandle;
 use meridian_shard::ShardHandle;
-use meridian_types::{Clock, LeaderEpoch, RegionId, Seq, ShardId, StreamId};
+use meridian_types::{Clock, LeaderEpoch, RegionId, Seq, ShardId, StreamId, TenantId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
 use super::last_stored::LatestHlcReader;
 use super::memory::{GroupMemoryBudget, MemoryReservation, estimate_group_bytes};
-use super::row_writer::{COMMIT_TIMEOUT, CommitError, RowWriter, WriteTicket};
+use super::row_writer::{COMMIT_TIMEOUT, CommitError, RewriteKeys, RowWriter, WriteTicket};
 use super::waiters::WaitingWorkers;
 
 /// Interval between checks for expired sessions.
@@ -170,10 +169,10 @@ impl GroupCell {
 pub struct Coordinator {
     pub shard_leader: ShardHandle,
     pub epoch: LeaderEpoch,
-    /// The catalog's coordinator generation when this coordinator started.
-    pub generation: u64,
-    /// The generation in the shard's tenant move fence, loaded on first use.
-    pub inherited_generation: OnceCell<u64>,
+    /// The step in each tenant's move fence, from when this coordinator first read the shard's rows.
+    pub inherited_tenant_fences: OnceLock<BTreeMap<TenantId, u64>>,
+    /// Each running request holds a receiver of its tenant's signal.
+    tenant_stops: Mutex<BTreeMap<TenantId, watch::Sender<()>>>,
     pub row_writer: RowWriter,
     /// The memory budget for groups and queues, shared by all coordinators on this node.
     pub memory_budget: Arc<GroupMemoryBudget>,
@@ -229,6 +228,26 @@ impl Coordinator {
         self.row_writer.wait_committed(ticket).await?;
         remove_cell(&mut self.group_cells.lock(), id, cell);
         Ok(())
+    }
+
+    /// Returns the signal of [`Coordinator::stop_tenant`], which waits until it is dropped.
+    pub fn watch_tenant_stop(&self, tenant: TenantId) -> watch::Receiver<()> {
+        self.tenant_stops.lock().entry(tenant).or_default().subscribe()
+    }
+
+    /// Cancels a tenant's requests and retires its groups, so that their last rows are queued. The catalog must already
+    /// refuse new requests.
+    pub async fn stop_tenant(&self, tenant: TenantId) -> Result<(), CommitError> {
+        let stop = self.tenant_stops.lock().entry(tenant).or_default().clone();
+        stop.send_replace(());
+        stop.closed().await;
+        let (cells, mut retirements) = (self.group_cells(), Vec::new());
+        for (id, cell) in &cells {
+            if id.tenant == tenant {
+                retirements.push(self.retire_group(id, cell));
+            }
+        }
+        futures::future::try_join_all(retirements).await.map(drop)
     }
 
     /// Returns all groups in memory.
@@ -298,6 +317,7 @@ impl Coordinator {
 
     /// Expires sessions and evicts idle groups. Returns `false` if nothing remains in memory.
     fn tick(&self, now: CurrentTime) -> bool {
+        self.tenant_stops.lock().retain(|_, stop| !stop.is_closed());
         for (id, cell) in self.group_cells() {
             let Some(state) = cell.state.get() else {
                 // The group is still loading, or failed to load. Remove its entry unless a request is using it.
@@ -354,29 +374,28 @@ fn remove_cell(cells: &mut HashMap<GroupId, Arc<GroupCell>>, id: &GroupId, cell:
 
 /// The coordinators of all shards that this node leads.
 pub struct Coordinators {
-    catalog: CatalogHandle,
     clock: Arc<dyn Clock>,
     memory_budget: Arc<GroupMemoryBudget>,
     latest_hlc_reader: Arc<LatestHlcReader>,
+    rewrite_keys: RewriteKeys,
     by_shard: Arc<Mutex<HashMap<ShardId, Arc<Coordinator>>>>,
 }
 
 impl Coordinators {
     /// Creates an empty set of coordinators. `memory_bytes` is the approximate memory limit for all groups and queues.
-    pub fn new(
-        catalog: CatalogHandle,
-        clock: Arc<dyn Clock>,
-        latest_hlcs: LatestHlcReader,
-        memory_bytes: u64,
-    ) -> Self {
+    pub fn new(clock: Arc<dyn Clock>, latest_hlcs: LatestHlcReader, memory_bytes: u64) -> Self {
         let memory_budget = GroupMemoryBudget::new(memory_bytes);
         Self {
-            catalog,
             clock,
             memory_budget,
             latest_hlc_reader: Arc::new(latest_hlcs),
+            rewrite_keys: RewriteKeys::default(),
             by_shard: Arc::default(),
         }
+    }
+
+    pub fn rewrite_keys(&self) -> &RewriteKeys {
+        &self.rewrite_keys
     }
 
     /// Returns the live coordinators of all shards with groups in memory.
@@ -386,29 +405,24 @@ impl Coordinators {
         coordinators
     }
 
-    /// Returns the shard's coordinator, or `None` if this node does not lead the shard, or the coordinator of an
-    /// earlier generation is still stopping.
+    /// Returns the shard's coordinator, or `None` if this node does not lead the shard.
     pub fn for_shard(&self, leader: &ShardHandle) -> Option<Arc<Coordinator>> {
         let epoch = leader.progress().leader_epoch?;
         let mut coordinators_by_shard = self.by_shard.lock();
-        let generation = self.catalog.state().coordinator_generation();
         if let Some(existing) = coordinators_by_shard
             .get(&leader.id)
             .filter(|existing| existing.epoch == epoch && !existing.is_deposed_or_failed())
         {
-            if existing.generation != generation {
-                existing.row_writer.close();
-                return None;
-            }
             return Some(existing.clone());
         }
         let memory_budget = self.memory_budget.clone();
-        let row_writer = RowWriter::new(leader.clone(), epoch, memory_budget.clone());
+        let row_writer =
+            RowWriter::new(leader.clone(), epoch, memory_budget.clone(), self.rewrite_keys.clone());
         let coordinator = Arc::new(Coordinator {
             shard_leader: leader.clone(),
             epoch,
-            generation,
-            inherited_generation: OnceCell::new(),
+            inherited_tenant_fences: OnceLock::new(),
+            tenant_stops: Mutex::default(),
             row_writer,
             memory_budget,
             latest_hlc_reader: self.latest_hlc_reader.clone(),

@@ -1,16 +1,18 @@
 //! Writes the state rows of groups, queues and transactions to a shard's log. Changes made while a frame is in flight
 //! are batched into the next frame.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use meridian_coordination::backlog::StateRowBacklog;
+use meridian_coordination::content_key::ContentKey;
 use meridian_coordination::stored::barrier_row;
+use meridian_coordination::unencrypted::encrypt_row;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
-use meridian_types::{LeaderEpoch, Seq, TenantId};
+use meridian_types::{LeaderEpoch, Seq, StreamId, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 
@@ -23,6 +25,9 @@ const TARGET_FRAME_BYTES: usize = 4 << 20;
 const MAX_UNCOMMITTED_ROW_BYTES: usize = 64 << 20;
 /// Maximum wait for a commit, for example when the disk is full or the region has no quorum.
 pub(super) const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The keys with which a node's writers encrypt all readable content of the streams that are being restricted.
+pub type RewriteKeys = Arc<Mutex<BTreeMap<StreamId, ContentKey>>>;
 
 /// Identifies a queued change, so that callers can wait for its commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +60,7 @@ struct PendingRows {
     keys_changed_during_rewrite: Option<BTreeSet<Bytes>>,
     /// Memory used by the rows that are being written.
     in_flight_bytes: usize,
+    has_encrypted_rows: bool,
     is_closed: bool,
     memory_reservation: Option<MemoryReservation>,
 }
@@ -68,6 +74,7 @@ impl PendingRows {
             backlog: StateRowBacklog::new(TARGET_FRAME_BYTES),
             keys_changed_during_rewrite: None,
             in_flight_bytes: 0,
+            has_encrypted_rows: false,
             is_closed: false,
             memory_reservation,
         }
@@ -126,12 +133,17 @@ pub struct RowWriter {
 
 impl RowWriter {
     /// Starts a writer for a shard that this node leads in `epoch`.
-    pub fn new(leader: ShardHandle, epoch: LeaderEpoch, memory_budget: Arc<GroupMemoryBudget>) -> Self {
+    pub fn new(
+        leader: ShardHandle,
+        epoch: LeaderEpoch,
+        memory_budget: Arc<GroupMemoryBudget>,
+        keys: RewriteKeys,
+    ) -> Self {
         let pending_rows =
             Arc::new(Mutex::new(PendingRows::new(Some(MemoryReservation::new(&memory_budget)))));
         let (wake_writer_task, wake_rx) = mpsc::channel(1);
         let (progress_tx, progress) = watch::channel(CommitProgress::CommittedThrough(WriteTicket(0)));
-        tokio::spawn(run_row_writer((leader, epoch), pending_rows.clone(), wake_rx, progress_tx));
+        tokio::spawn(run_row_writer((leader, epoch), pending_rows.clone(), wake_rx, progress_tx, keys));
         Self { pending_rows, wake_writer_task, progress, memory_budget }
     }
 
@@ -173,6 +185,11 @@ impl RowWriter {
     pub fn close(&self) {
         self.pending_rows.lock().is_closed = true;
         self.wake_writer_task();
+    }
+
+    /// Whether this writer has used one of the [`RewriteKeys`].
+    pub fn has_encrypted_rows(&self) -> bool {
+        self.pending_rows.lock().has_encrypted_rows
     }
 
     fn wake_writer_task(&self) {
@@ -253,13 +270,20 @@ async fn run_row_writer(
     pending: Arc<Mutex<PendingRows>>,
     mut wake_rx: mpsc::Receiver<()>,
     progress_tx: watch::Sender<CommitProgress>,
+    keys: RewriteKeys,
 ) {
     while wake_rx.recv().await.is_some() {
         if pending.lock().is_closed {
             progress_tx.send_replace(CommitProgress::Failed);
             return;
         }
-        let (last_ticket, frames) = pending.lock().take_frames();
+        let (last_ticket, mut frames) = pending.lock().take_frames();
+        if !keys.lock().is_empty() {
+            for row in frames.iter_mut().flatten() {
+                let was_readable = encrypt_row(row, &keys.lock());
+                pending.lock().has_encrypted_rows |= was_readable;
+            }
+        }
         for payload in frames.into_iter().map(|rows| StateRow::encode_all(&rows)) {
             // This node may have lost and regained the shard. State from the old epoch must not overwrite newer rows.
             if leader.progress().leader_epoch == Some(epoch)

@@ -2,45 +2,89 @@
 
 use meridian_coordination::tenant_move::{TenantMoveFence, copy_of_row, row_owner, tenant_row_prefixes};
 use meridian_metadata::catalog::{Catalog, TenantMove, TenantMovePhase};
-use meridian_reads::state_rows::StateRowQuery;
-use meridian_region::LeaderLocation;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
-use meridian_types::{NodeId, ShardId};
-use meridian_wire::ApiError;
+use meridian_types::ShardId;
+use meridian_wire::{ApiError, Reason};
 
-use super::fence::{catalog_of_coordinator, read_fence};
+use super::ended_logs::{Tombstones, adopt_from_ended_logs};
 use crate::compaction::compact_group_rows;
 use crate::errors::{commit_error_to_api, not_leader_error};
 use crate::lookup::{RowSource, wait_until_commits_applied};
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 
-const ROWS_PER_COPIED_PAGE: usize = 500;
+const ROWS_PER_WRITE: usize = 500;
 
+/// `pending` must be from `catalog`.
 pub(super) async fn complete_step(
     manager: &GroupManager,
+    catalog: &Catalog,
     leader: ShardHandle,
     pending: &TenantMove,
 ) -> Result<(), ApiError> {
-    let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
-    let catalog = catalog_of_coordinator(manager, &coordinator).await?;
-    if catalog.tenant_move(pending.tenant).is_none_or(|current| current.step != pending.step) {
-        return Err(not_leader_error());
-    }
-    // An interrupted attempt may have queued the fence row. A copy that nodes may have confirmed must not start again.
-    commit(&coordinator, Vec::new()).await?;
-    wait_until_commits_applied(&leader).await?;
-    if read_fence(manager, leader.id.into()).await?.completed_step >= pending.step {
+    let (shard, tenant) = (leader.id, pending.tenant);
+    if read_fence(manager, shard.into(), pending).await?.is_some() {
         return Ok(());
     }
-    if pending.phase == TenantMovePhase::Purging {
-        Box::pin(compact_group_rows(manager, leader.id, Some(pending.tenant))).await?;
-    } else if pending.phase == TenantMovePhase::Copying && pending.target.contains(leader.id.no) {
-        Box::pin(copy_rows(manager, &catalog, &coordinator, pending)).await?;
+    let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
+    // An earlier attempt or leader may have written the fence. A copy that nodes may have confirmed must not start again.
+    commit(&coordinator, Vec::new()).await?;
+    wait_until_commits_applied(&leader).await?;
+    if read_fence(manager, shard.into(), pending).await?.is_some() {
+        return Ok(());
     }
-    let fence = TenantMoveFence { generation: coordinator.generation, completed_step: pending.step };
+    match pending.phase {
+        TenantMovePhase::Preparing if shard.no.0 == pending.target.first => {
+            Box::pin(adopt_from_ended_logs(manager, catalog, pending)).await?;
+        }
+        TenantMovePhase::Copying if pending.target.contains(shard.no) => {
+            Box::pin(copy_rows(manager, catalog, &coordinator, pending)).await?;
+        }
+        TenantMovePhase::Copying => coordinator.stop_tenant(tenant).await.map_err(commit_error_to_api)?,
+        TenantMovePhase::Purging => {
+            let transactions = manager.load_transactions(&coordinator).await?;
+            transactions.lock().forget_tenant(tenant);
+            commit(&coordinator, Vec::new()).await?;
+            Box::pin(compact_group_rows(manager, shard, Some(tenant))).await?;
+        }
+        _ => {}
+    }
+    let fence =
+        TenantMoveFence { tenant, step: pending.step, work_end: coordinator.row_writer.committed_seq() };
     commit(&coordinator, vec![fence.to_row()]).await
+}
+
+/// Returns the tenant's fence in a log, unless it is from before the step of `pending`.
+async fn read_fence(
+    manager: &GroupManager,
+    log: RowSource,
+    pending: &TenantMove,
+) -> Result<Option<TenantMoveFence>, ApiError> {
+    let rows = manager.scan_rows_of(log, TenantMoveFence::key(pending.tenant)).await?;
+    Ok(rows.first().and_then(TenantMoveFence::from_row).filter(|fence| fence.step >= pending.step))
+}
+
+/// Returns the fence with which a log has completed exactly the step of `pending`.
+pub(super) async fn require_fence(
+    manager: &GroupManager,
+    log: RowSource,
+    pending: &TenantMove,
+) -> Result<TenantMoveFence, ApiError> {
+    read_fence(manager, log, pending).await?.filter(|fence| fence.step == pending.step).ok_or_else(|| {
+        let message = format!(
+            "shard {} has not completed the step, or is not mirrored; check `meridian lag`",
+            log.shard
+        );
+        ApiError::new(Reason::NotReady, message)
+    })
+}
+
+/// Returns the leader's replica of a shard or mirror in this region.
+pub(super) fn leader_replica(manager: &GroupManager, shard: ShardId) -> Result<RowSource, ApiError> {
+    let leader = manager.region().placement().shard(shard).and_then(|row| Some(row.leader()?.node));
+    let node = leader.ok_or_else(|| manager.reads().shard_unreachable_error(shard))?;
+    Ok(RowSource { shard, node: Some(node) })
 }
 
 async fn commit(coordinator: &Coordinator, rows: Vec<StateRow>) -> Result<(), ApiError> {
@@ -48,7 +92,7 @@ async fn commit(coordinator: &Coordinator, rows: Vec<StateRow>) -> Result<(), Ap
     writer.wait_committed(writer.enqueue(rows)).await.map_err(commit_error_to_api)
 }
 
-/// Replaces all rows of a target shard with its share of the tenant's rows in this region's default shards.
+/// Replaces all rows of a target shard with its share of the tenant's rows in this origin's source shards.
 async fn copy_rows(
     manager: &GroupManager,
     catalog: &Catalog,
@@ -57,63 +101,31 @@ async fn copy_rows(
 ) -> Result<(), ApiError> {
     let ShardId { origin, no: target } = coordinator.shard_leader.id;
     let mut sources = Vec::new();
-    for no in catalog.shard_range(origin, None).ok_or_else(not_leader_error)?.iter() {
-        let shard = ShardId { origin, no };
-        let node = match manager.region().leader_location(shard) {
-            LeaderLocation::Local(_) => manager.local_node().node,
-            LeaderLocation::Remote(node) => node,
-            LeaderLocation::NoLeader => return Err(not_leader_error()),
-        };
-        check_fenced(manager, shard, node, pending).await?;
-        sources.push((shard, node));
+    for no in catalog.shard_range(origin, pending.source).ok_or_else(not_leader_error)?.iter() {
+        let source = leader_replica(manager, ShardId { origin, no })?;
+        // A replica that has applied the fence has the tenant's final rows.
+        require_fence(manager, source, pending).await?;
+        sources.push(source);
     }
-    let fence = TenantMoveFence { generation: coordinator.generation, completed_step: 0 };
-    let purge = StateRow::purge_marker(coordinator.shard_leader.progress().applied_seq);
-    commit(coordinator, vec![fence.to_row(), purge]).await?;
+    let tombstones = Tombstones::of_ended_logs(manager, catalog, pending).await?;
+    commit(coordinator, vec![StateRow::purge_marker(coordinator.shard_leader.progress().applied_seq)])
+        .await?;
     let belongs_here = |row: &StateRow| {
-        row_owner(&row.key)
-            .is_some_and(|(tenant, name)| pending.target.shard_of_group(tenant, name) == target)
+        !row.value.is_empty()
+            && row_owner(&row.key)
+                .is_some_and(|(tenant, name)| pending.target.shard_of_group(tenant, name) == target)
     };
-    for (shard, node) in sources {
-        for key_prefix in tenant_row_prefixes(pending.tenant) {
-            let mut query =
-                StateRowQuery { key_prefix, after_key: None, max_rows_per_shard: ROWS_PER_COPIED_PAGE };
-            loop {
-                let page = read_page(manager, shard, node, &query).await?;
-                let Some(last) = page.last() else { break };
-                query.after_key = Some(last.key.to_vec());
-                let rows: Vec<StateRow> = page.into_iter().filter(belongs_here).map(copy_of_row).collect();
-                commit(coordinator, rows).await?;
-            }
+    for source in sources {
+        let mut rows = Vec::new();
+        for prefix in tenant_row_prefixes(pending.tenant) {
+            let found = manager.scan_rows_of(source, prefix).await?.into_iter().filter(belongs_here);
+            rows.extend(found.map(|row| copy_of_row(tombstones.apply(source.shard, row))));
         }
         // A replica that was removed meanwhile may have returned empty pages.
-        check_fenced(manager, shard, node, pending).await?;
+        require_fence(manager, source, pending).await?;
+        for chunk in rows.chunks(ROWS_PER_WRITE) {
+            commit(coordinator, chunk.to_vec()).await?;
+        }
     }
     Ok(())
-}
-
-/// Checks that `node` has applied the shard's fence, and so has the tenant's final rows.
-async fn check_fenced(
-    manager: &GroupManager,
-    shard: ShardId,
-    node: NodeId,
-    pending: &TenantMove,
-) -> Result<(), ApiError> {
-    let fence = read_fence(manager, RowSource { shard, node: Some(node) }).await?;
-    if fence.completed_step == pending.step { Ok(()) } else { Err(not_leader_error()) }
-}
-
-async fn read_page(
-    manager: &GroupManager,
-    shard: ShardId,
-    node: NodeId,
-    query: &StateRowQuery,
-) -> Result<Vec<StateRow>, ApiError> {
-    let reads = manager.reads();
-    let mut pages = if node == manager.local_node().node {
-        reads.read_local_rows(vec![shard], query.clone()).await?
-    } else {
-        reads.read_remote_rows(node, vec![shard], query).await.unwrap_or_default().0
-    };
-    pages.pop().map(|(_, rows)| rows).ok_or_else(|| reads.shard_unreachable_error(shard))
 }

@@ -27,6 +27,7 @@ use crate::errors::commit_error_to_api;
 use crate::lookup::wait_until_commits_applied;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
+use crate::tenant_fence::check_serves_tenant;
 
 /// A log, and the node of this region from which it is read.
 type Log = (ShardId, NodeId);
@@ -39,6 +40,7 @@ pub(super) async fn follow_domain(
 ) -> Result<(), ApiError> {
     let table = manager.load_transactions(coordinator).await?;
     let (catalog, local) = (manager.catalog().state(), manager.shard_host().local_origin());
+    check_serves_tenant(&catalog, coordinator, tenant, TRANSACTION_COORDINATOR_GROUP_NAME)?;
     let (domain, revision) = (catalog.homes().domain(tenant), table.lock().version(tenant).revision);
     let last_term = catalog.homes().cut_lanes().last_cut(tenant).map(|cut| &cut.domain);
     if let Some(last) = last_term.filter(|last| revision < last.term) {
@@ -66,7 +68,7 @@ pub(super) async fn follow_domain(
             table.replace(tenant, rows, version, now);
         });
     } else if let Some(domain) = domain {
-        let outcomes = outcomes_to_record(manager, table, domain);
+        let outcomes = outcomes_to_record(manager, coordinator, table, domain);
         record_outcomes(manager, &catalog, domain, |_, producer| outcomes.get(&producer).copied()).await?;
         if domain.is_closing && catalog.homes().cut_lanes().undecided(tenant).next().is_none() {
             delete_domain_if_drained(manager, coordinator, table, domain).await?;
@@ -84,7 +86,8 @@ async fn delete_domain_if_drained(
 ) -> Result<(), ApiError> {
     let (tenant, writer) = (domain.tenant, &coordinator.row_writer);
     let (is_drained, _) = manager.update_transactions(coordinator, table, |table, _| {
-        Role::of(manager, table, tenant) == Role::Home(domain.term) && table.close(tenant, domain.revision)
+        Role::of(manager, coordinator, table, tenant) == Role::Home(domain.term)
+            && table.close(tenant, domain.revision)
     });
     if !is_drained {
         return Ok(());
@@ -97,11 +100,12 @@ async fn delete_domain_if_drained(
 
 fn outcomes_to_record(
     manager: &GroupManager,
+    coordinator: &Coordinator,
     table: &Mutex<TransactionTable>,
     domain: &FailoverDomain,
 ) -> BTreeMap<i64, (bool, u64)> {
     let table = table.lock();
-    match Role::of(manager, &table, domain.tenant) {
+    match Role::of(manager, coordinator, &table, domain.tenant) {
         Role::Home(term) if term == domain.term => table.outcomes_to_record(domain.tenant),
         _ => BTreeMap::new(),
     }
@@ -253,8 +257,8 @@ fn move_to_home(catalog: &Catalog, row: &mut StoredTransaction, home: Origin) {
     row.positions.iter_mut().for_each(|positions| positions.commit = None);
 }
 
-/// Whether the last home of a deleted domain no longer needs this region's rows.
-async fn has_home_adopted(
+/// Whether the home of the domain's term no longer needs the other regions' rows.
+pub(crate) async fn has_home_adopted(
     manager: &GroupManager,
     catalog: &Catalog,
     domain: &FailoverDomain,

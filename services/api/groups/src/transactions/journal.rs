@@ -30,7 +30,7 @@ use crate::group_service::unexpected_response_error;
 use crate::manager::GroupManager;
 use crate::routing::build_coordinator_request;
 use crate::runtime::coordinator::Coordinator;
-use crate::tenant_move::fence::check_serves_group;
+use crate::tenant_fence::check_serves_tenant;
 
 /// The error detail that names the region to which a group has moved.
 pub(crate) const MOVED_TO_KEY: &str = "moved_to";
@@ -87,14 +87,12 @@ pub async fn have_shared_commits_settled(
     target: RegionId,
 ) -> bool {
     let Some(coordinator) = manager.coordinators().for_shard(leader) else { return false };
-    if check_serves_group(manager, &coordinator, stream.tenant, TRANSACTION_COORDINATOR_GROUP_NAME)
-        .await
-        .is_err()
+    let Ok(table) = manager.load_transactions(&coordinator).await else { return false };
+    let catalog = manager.catalog().state();
+    if check_serves_tenant(&catalog, &coordinator, stream.tenant, TRANSACTION_COORDINATOR_GROUP_NAME).is_err()
     {
         return false;
     }
-    let Ok(table) = manager.load_transactions(&coordinator).await else { return false };
-    let catalog = manager.catalog().state();
     // The move must not depend on one particular third region. Later records may depend on such a record.
     let needs_third_region = |part: &v1::CommitPart| {
         cut_regions(&catalog, part.stream_id)

@@ -7,6 +7,7 @@
 mod adoption;
 mod completion;
 pub mod cut;
+mod drain;
 pub mod journal;
 mod lost_home;
 mod markers;
@@ -49,7 +50,9 @@ use crate::content_keys::encrypt_notes;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::runtime::row_writer::WriteTicket;
-use crate::tenant_move::fence::catalog_of_coordinator;
+use crate::tenant_fence::{load_tenant_fences, tenant_moving_error};
+
+pub(crate) use self::adoption::has_home_adopted;
 
 /// Maximum time that a response waits for a transaction to complete in all lanes and groups. Waiting lets the producer
 /// read its own events and start the next transaction as soon as the response arrives.
@@ -116,7 +119,7 @@ impl GroupManager {
         while is_commit && is_held() && arrived_at.elapsed() < MAX_HOLD_WAIT {
             tokio::time::sleep(HOLD_POLL_INTERVAL).await;
         }
-        let role = Role::of(self, &transactions.lock(), tenant);
+        let role = Role::of(self, coordinator, &transactions.lock(), tenant);
         if !role.is_active() {
             // Consumers need not wait until this region has emptied the table of a deleted domain.
             let catalog = self.catalog().state();
@@ -174,7 +177,7 @@ impl GroupManager {
         }
         let mut apply_request = || {
             self.update_transactions(coordinator, transactions, |table, now| {
-                if Role::of(self, table, tenant) != role {
+                if Role::of(self, coordinator, table, tenant) != role {
                     return Err(home_unavailable_error());
                 }
                 if let Some(Operation::Add(add)) = &request.ask
@@ -217,6 +220,9 @@ impl GroupManager {
                     {
                         record.waiting_id.clone_from(&key.1);
                     }
+                    let catalog = self.catalog().state();
+                    let losses = catalog.restores().last_shard_restore() + catalog.tenant_move_count(tenant);
+                    table.journal(tenant).skip_lost_numbers(losses);
                     table.record_commit(&key, record, now);
                 }
                 Ok(response)
@@ -329,15 +335,18 @@ impl GroupManager {
         coordinator: &'a Coordinator,
     ) -> Result<&'a Mutex<TransactionTable>, ApiError> {
         let load_from_log = || async {
+            let shard = coordinator.shard_leader.id;
+            if self.catalog().state().has_staged_rows(shard.no) {
+                return Err(tenant_moving_error());
+            }
             wait_until_commits_applied(&coordinator.shard_leader).await?;
-            let (catalog, shard) =
-                (catalog_of_coordinator(self, coordinator).await?, coordinator.shard_leader.id);
+            load_tenant_fences(self, coordinator).await?;
             let (mut transactions, now) = (TransactionTable::default(), self.now());
             for prefix in [TRANSACTION_KEY_PREFIX, JOURNAL_KEY_PREFIX] {
                 for row in self.scan_state_rows(prefix.to_vec(), coordinator.shard_leader.id).await? {
-                    if row_owner(&row.key)
-                        .is_none_or(|(tenant, name)| catalog.may_coordinate(shard, tenant, name))
-                    {
+                    if row_owner(&row.key).is_none_or(|(tenant, name)| {
+                        !self.catalog().state().has_unused_copy(shard, tenant, name)
+                    }) {
                         transactions.restore_row(&row, now);
                     }
                 }

@@ -23,7 +23,7 @@ use super::journal::{
 use super::markers::write_missing_markers;
 use super::role::Role;
 use crate::manager::GroupManager;
-use crate::tenant_move::fence::check_serves_group;
+use crate::tenant_fence::while_serving_tenant;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::state_rows::StateRowQuery;
 
@@ -53,8 +53,9 @@ async fn watch_domains(manager: &GroupManager) {
                 && running.insert(tenant)
             {
                 steps.push(async move {
-                    if check_serves_group(manager, &coordinator, tenant, TRANSACTION_COORDINATOR_GROUP_NAME).await.is_ok()
-                        && let Err(error) = Box::pin(follow_domain(manager, &coordinator, tenant)).await {
+                    let step = Box::pin(follow_domain(manager, &coordinator, tenant));
+                    let name = TRANSACTION_COORDINATOR_GROUP_NAME;
+                    if let Err(error) = while_serving_tenant(manager, &coordinator, tenant, name, step).await {
                         tracing::debug!(%tenant, %error, "failed to update a failover domain's transactions; will retry");
                     }
                     tenant
@@ -148,11 +149,19 @@ impl GroupManager {
                     table.tenants_with_pending_commits()
                 });
                 for tenant in tenants {
-                    tasks.push(async move {
+                    let settle = Box::pin(async move {
                         Box::pin(couple_pending_commits(self, table, tenant)).await;
                         look_up_log_ends(self, coordinator, table, tenant).await;
                         settle_commits(self, coordinator, table, tenant).await;
+                        Ok(())
                     });
+                    tasks.push(while_serving_tenant(
+                        self,
+                        coordinator,
+                        tenant,
+                        TRANSACTION_COORDINATOR_GROUP_NAME,
+                        settle,
+                    ));
                 }
             }
             futures::future::join_all(tasks).await;
@@ -169,14 +178,14 @@ impl GroupManager {
                 continue;
             }
             let local_origin = self.shard_host().local_origin();
-            let generation = self.catalog().state().coordinator_generation();
+            let move_step = self.catalog().state().last_tenant_move_step();
             for shard in
                 self.shard_host().all_shards().into_iter().filter(|shard| shard.id.origin == local_origin)
             {
                 let Some(epoch) = shard
                     .progress()
                     .leader_epoch
-                    .filter(|epoch| resumed_epochs.get(&shard.id) != Some(&(*epoch, generation)))
+                    .filter(|epoch| resumed_epochs.get(&shard.id) != Some(&(*epoch, move_step)))
                 else {
                     continue;
                 };
@@ -185,13 +194,16 @@ impl GroupManager {
                 if let Ok(Ok(())) =
                     tokio::time::timeout(POLL_INTERVAL * 4, self.resume_transactions(&shard)).await
                 {
-                    resumed_epochs.insert(shard.id, (epoch, generation));
+                    resumed_epochs.insert(shard.id, (epoch, move_step));
                 }
             }
             for coordinator in self.coordinators().all() {
                 if let Some(table) = coordinator.transactions.get() {
                     self.update_transactions(&coordinator, table, |table, now| {
-                        table.tick(|table, tenant| Role::of(self, table, tenant).is_active(), now)
+                        table.tick(
+                            |table, tenant| Role::of(self, &coordinator, table, tenant).is_active(),
+                            now,
+                        )
                     });
                 }
             }

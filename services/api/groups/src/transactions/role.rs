@@ -5,6 +5,8 @@ use meridian_coordination::transactions::{TRANSACTION_COORDINATOR_GROUP_NAME, Tr
 use meridian_types::{StreamId, TenantId};
 
 use crate::manager::GroupManager;
+use crate::runtime::coordinator::Coordinator;
+use crate::tenant_fence::check_serves_tenant;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
@@ -14,13 +16,24 @@ pub(super) enum Role {
     Home(u64),
     /// A move is in progress, or this node's catalog is older than the table.
     Paused,
-    /// A later term has begun. The table must be replaced before it is used again.
+    /// A later term has begun, or the tenant has left the shard. The table must be replaced before it is used again.
     Outdated,
 }
 
 impl Role {
-    pub fn of(manager: &GroupManager, table: &TransactionTable, tenant: TenantId) -> Self {
+    pub fn of(
+        manager: &GroupManager,
+        coordinator: &Coordinator,
+        table: &TransactionTable,
+        tenant: TenantId,
+    ) -> Self {
         let (catalog, revision) = (manager.catalog().state(), table.version(tenant).revision);
+        if catalog.has_unused_copy(coordinator.shard_leader.id, tenant, TRANSACTION_COORDINATOR_GROUP_NAME) {
+            return Self::Outdated;
+        }
+        if check_serves_tenant(&catalog, coordinator, tenant, TRANSACTION_COORDINATOR_GROUP_NAME).is_err() {
+            return Self::Paused;
+        }
         let homes = catalog.homes();
         if homes.cut_lanes().last_cut(tenant).is_some_and(|cut| revision < cut.domain.term) {
             return Self::Outdated;

@@ -11,6 +11,14 @@ use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
 use super::rows::TenantRow;
 use super::state::Catalog;
 
+/// Returns the regions that a restricted tenant has once any pending move has ended.
+fn requested_regions(catalog: &Catalog, tenant: TenantId) -> Option<BTreeSet<RegionName>> {
+    match catalog.tenant_move(tenant) {
+        Some(pending) => Some(pending.regions.clone()).filter(|regions| !regions.is_empty()),
+        None => catalog.tenant_regions(tenant).map(BTreeSet::from_iter),
+    }
+}
+
 /// Locks or unlocks a tenant's regions. Returns whether anything changed.
 pub(super) fn set_region_lock(
     catalog: &mut Catalog,
@@ -20,7 +28,7 @@ pub(super) fn set_region_lock(
     let Some(row) = catalog.tenant(tenant).cloned() else {
         return Err(catalog_error(Code::TenantNotFound, format!("tenant {tenant} does not exist")));
     };
-    if regions_locked && catalog.tenant_regions(tenant).is_none() {
+    if regions_locked && requested_regions(catalog, tenant).is_none() {
         let message = format!(
             "cannot lock the regions of tenant {}: it is not restricted; set its regions first",
             row.name
@@ -38,7 +46,7 @@ pub(super) fn check_region_lock(
     regions: &BTreeSet<RegionName>,
 ) -> Result<(), CatalogError> {
     let Some(row) = catalog.tenant(tenant).filter(|row| row.regions_locked) else { return Ok(()) };
-    let current = BTreeSet::from_iter(catalog.tenant_regions(tenant).unwrap_or_default());
+    let current = requested_regions(catalog, tenant).unwrap_or_default();
     let added = if regions.is_empty() {
         "all regions".to_owned()
     } else if regions.is_subset(&current) {

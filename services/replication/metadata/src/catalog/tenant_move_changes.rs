@@ -1,18 +1,25 @@
 //! Starts, advances and cancels tenant moves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use meridian_types::feature_level::FeatureLevel;
 use meridian_types::{NodeId, Priority, RegionName, ShardId, ShardRange, TenantId, Timestamp};
 use meridian_wire::v1;
 
+use super::command::CatalogChange;
+use super::domain_guards::apply_with_domain_guards;
+use super::domains::{FailoverDomain, log_ends_from_wire};
 use super::error::CatalogError;
+use super::home_changes::store_domain;
 use super::region_state::RegionState;
+use super::reply::CommandOutcome;
 use super::rows::TenantRow;
 use super::shard_set_changes::restrict_tenant;
-use super::shard_set_rows::ShardSetOwner;
-use super::shard_set_rules::{SHARDS_PER_SET, create_shard_set, shard_set_error};
+use super::shard_set_rows::{ShardSetMembership, ShardSetOwner};
+use super::shard_set_rules::{
+    active_regions_of_shard_set, create_shard_set, shards_for_new_set, tenant_shard_set,
+};
+use super::shard_set_wire::ShardSetChange;
 use super::state::Catalog;
 use super::tenant_move_rows::{TenantMove, TenantMovePhase as Phase, TenantMoves};
 
@@ -24,87 +31,68 @@ pub(super) fn set_tenant_regions(
     regions: BTreeSet<RegionName>,
     now: Timestamp,
 ) -> Result<bool, CatalogError> {
-    let unmoved = catalog
-        .tenant(tenant)
-        .filter(|row| row.shard_set_shards.is_none() && tenant != TenantId::SYSTEM)
-        .cloned();
-    let needs_move = catalog.has_feature_level(FeatureLevel::V0_4)
-        && !regions.is_empty()
-        && catalog.stream_count(tenant) > 0;
-    let mut pending = match (catalog.tenant_move(tenant).cloned(), unmoved) {
-        (Some(pending), _) if pending.regions == regions => return Ok(false),
-        (Some(_), Some(_)) if regions.is_empty() => {
+    let needs_move = catalog.tenant_needs_move(tenant, &regions);
+    let pending = match catalog.tenant_move(tenant).cloned() {
+        None if !needs_move => return change_regions(catalog, tenant, &regions, now),
+        None => new_move(catalog, tenant)?,
+        Some(pending) if pending.regions == regions => return Ok(false),
+        Some(pending) if pending.phase == Phase::Restricting || !(needs_move || pending.has_switched()) => {
             remove_move(catalog, tenant);
-            return Ok(true);
+            return change_regions(catalog, tenant, &regions, now).map(|_| true);
         }
-        (Some(pending), _) => pending,
-        (None, Some(row)) if needs_move => new_move(catalog, &row)?,
-        (None, _) => return restrict_tenant(catalog, tenant, &regions, now),
+        Some(pending) => pending,
     };
+    let mut pending = TenantMove { regions, ..pending };
     // Reject now what would block the last step.
     let mut trial = catalog.clone();
     set_tenant_shards(&mut trial, tenant, pending.target);
-    restrict_tenant(&mut trial, tenant, &regions, now)?;
-    pending.regions = regions;
-    advance(catalog, pending, now);
+    apply_requested_regions(&mut trial, &pending, now)?;
+    if pending.step == 0 {
+        pending.blocked_by = obstacle_to_copy(catalog, &pending).unwrap_or_default();
+        begin_step(catalog, pending, Phase::Preparing);
+    } else {
+        store(catalog, pending);
+    }
     Ok(true)
 }
 
-fn new_move(catalog: &mut Catalog, tenant: &TenantRow) -> Result<TenantMove, CatalogError> {
-    if catalog.homes.domain(tenant.id).is_some() {
-        return Err(shard_set_error(format!(
-            "cannot restrict tenant {0} for the first time while it has --survive region; run `meridian tenant update {0} \
-             --survive none`, and enable it again once the tenant is restricted",
-            tenant.name
-        )));
-    }
-    check_old_state_is_erasable(catalog)?;
+fn new_move(catalog: &mut Catalog, tenant: TenantId) -> Result<TenantMove, CatalogError> {
+    let source = tenant_shard_set(catalog, tenant).cloned();
+    let regions = source.as_ref().and_then(|set| active_regions_of_shard_set(catalog, set));
+    let count = shards_for_new_set(catalog);
     Ok(TenantMove {
-        tenant: tenant.id,
+        tenant,
         regions: BTreeSet::new(),
-        target: create_shard_set(
-            catalog,
-            SHARDS_PER_SET,
-            None,
-            Priority::Normal,
-            ShardSetOwner::Tenant(tenant.id),
-        )?,
-        phase: Phase::Queued,
+        source: source.map(|set| set.shards),
+        target: create_shard_set(catalog, count, regions, Priority::Normal, ShardSetOwner::Tenant(tenant))?,
+        phase: Phase::Preparing,
         step: 0,
         confirmed_nodes: BTreeSet::new(),
         abandoned_copies: 0,
         blocked_by: String::new(),
-        writers: Vec::new(),
-        last_shard_restore: 0,
+        logs: v1::CatalogTenantLogs::default(),
+        copy_ends: BTreeMap::new(),
     })
-}
-
-/// Nothing can purge the logs of an ended origin, so an excluded region would keep the tenant's rows in them.
-fn check_old_state_is_erasable(catalog: &Catalog) -> Result<(), CatalogError> {
-    match catalog.regions().find(|region| region.origins().any(|origin| catalog.origin_has_ended(origin))) {
-        Some(region) => Err(shard_set_error(format!(
-            "cannot restrict a tenant that has streams: region {} was restored or removed, and the group state in its \
-             old logs cannot be erased. Keep the tenant in all regions and restrict its streams, or create a new tenant \
-             with `--regions`",
-            region.name
-        ))),
-        None => Ok(()),
-    }
 }
 
 /// Applies a node's report, and takes the next step if it is due. Returns whether anything changed.
 pub(super) fn advance_tenant_move(
     catalog: &mut Catalog,
-    command: v1::CatalogAdvanceTenantMove,
+    command: &v1::CatalogAdvanceTenantMove,
     now: Timestamp,
-) -> bool {
+) -> Result<bool, CatalogError> {
     let tenant = TenantId(command.tenant_id);
     let Some(before) = catalog.tenant_move(tenant).filter(|row| row.step == command.step).cloned() else {
-        return false;
+        return Ok(false);
     };
     let mut pending = before.clone();
     pending.confirmed_nodes.extend(command.confirming_node.map(NodeId));
-    if catalog.tenant(tenant).is_none() {
+    pending.copy_ends.extend(log_ends_from_wire(&command.copy_ends)?);
+    if command.has_unerasable_rows {
+        record_unerased_source(catalog, &pending);
+    }
+    let has_regions = catalog.regions().any(|region| pending.involves(catalog, region.id));
+    if catalog.tenant(tenant).is_none() || !has_regions {
         remove_move(catalog, tenant);
     } else if command.abandon && pending.phase == Phase::Copying {
         pending.abandoned_copies = pending.abandoned_copies.saturating_add(1);
@@ -112,109 +100,186 @@ pub(super) fn advance_tenant_move(
     } else {
         advance(catalog, pending, now);
     }
-    catalog.tenant_move(tenant) != Some(&before)
+    Ok(catalog.tenant_move(tenant) != Some(&before))
 }
 
 impl TenantMove {
-    /// Returns the shards, of all regions, whose leaders have a part in the current step.
-    pub fn shards_of_step(&self, catalog: &Catalog) -> Vec<ShardId> {
-        let sets = match self.phase {
-            Phase::Preparing => vec![Some(self.target)],
-            Phase::Copying => vec![None, Some(self.target)],
-            Phase::Purging => vec![None],
-            _ => Vec::new(),
-        };
-        let mut shards = Vec::new();
-        for origin in catalog.event_storing_regions().map(|region| region.origin()) {
-            let ranges = sets.iter().filter_map(|set| catalog.shard_range(origin, *set));
-            shards.extend(ranges.flat_map(ShardRange::iter).map(|no| ShardId { origin, no }));
-        }
-        shards
-    }
-
     /// Whether the move can continue without another confirmation.
     pub fn can_advance(&self, catalog: &Catalog, now: Timestamp) -> bool {
-        advance_tenant_move(&mut catalog.clone(), self.command(), now)
+        advance_tenant_move(&mut catalog.clone(), &self.command(), now).unwrap_or(false)
     }
 }
 
 /// Stores `pending`, in its next phase if that is due.
 fn advance(catalog: &mut Catalog, mut pending: TenantMove, now: Timestamp) {
-    let changing = catalog.event_storing_regions().find(|region| region.state != RegionState::Active);
-    pending.blocked_by = changing.map_or_else(String::new, |region| {
-        format!("region {} is joining or leaving the cluster; finish or cancel that", region.name)
-    });
-    let tenant = pending.tenant;
-    let is_confirmed = catalog.unconfirmed_nodes_of(&pending).is_empty();
-    let have_logs_changed = pending.writers != writers(catalog)
-        || pending.last_shard_restore != catalog.restores().last_shard_restore();
+    let mut is_void = pending.logs != current_logs(catalog, &pending);
+    if !pending.has_switched() {
+        let obstacle = obstacle_to_copy(catalog, &pending).unwrap_or_default();
+        // The preparation must also follow whatever has removed an obstacle.
+        is_void |= obstacle.is_empty() != pending.blocked_by.is_empty();
+        pending.blocked_by = obstacle;
+    }
     let next = match pending.phase {
-        Phase::Queued if catalog.active_tenant_move().is_none() => Phase::Preparing,
-        Phase::Preparing | Phase::Copying if have_logs_changed => Phase::Preparing,
-        Phase::Preparing
-            if is_confirmed && pending.blocked_by.is_empty() && !has_moving_home(catalog, tenant) =>
-        {
-            Phase::Copying
+        Phase::Preparing | Phase::Copying if is_void => Phase::Preparing,
+        Phase::Purging | Phase::Erasing if is_void => Phase::Purging,
+        Phase::Restricting => return finish(catalog, pending, now),
+        _ if !pending.blocked_by.is_empty() || !catalog.unconfirmed_nodes_of(&pending).is_empty() => {
+            return store(catalog, pending);
         }
-        Phase::Copying if has_moving_home(catalog, tenant) => Phase::Preparing,
-        Phase::Copying if is_confirmed => {
-            let origins = catalog.regions().flat_map(|region| region.origins()).map(v1::Origin::from);
-            let ended = origins.filter(|origin| !pending.writers.contains(origin)).collect();
-            moves(catalog).unmoved_origins.insert(tenant, ended);
-            set_tenant_shards(catalog, tenant, pending.target);
+        Phase::Unspecified | Phase::Preparing => Phase::Copying,
+        Phase::Copying => {
+            switch_to_target(catalog, &pending);
             Phase::Switched
         }
-        Phase::Switched if is_confirmed => Phase::Purging,
-        Phase::Purging if is_confirmed => return finish(catalog, pending, now),
-        Phase::Restricting => return finish(catalog, pending, now),
-        _ => return store(catalog, pending),
+        Phase::Switched => Phase::Purging,
+        Phase::Purging => Phase::Erasing,
+        Phase::Erasing => return finish(catalog, pending, now),
     };
     begin_step(catalog, pending, next);
 }
 
 fn begin_step(catalog: &mut Catalog, pending: TenantMove, phase: Phase) {
-    let state = moves(catalog);
-    state.coordinator_generation += u64::from(pending.phase == Phase::Copying || phase == Phase::Copying);
-    state.last_step += 1;
-    let step = state.last_step;
-    let (writers, last_shard_restore) = (writers(catalog), catalog.restores().last_shard_restore());
-    store(
-        catalog,
-        TenantMove { phase, step, confirmed_nodes: BTreeSet::new(), writers, last_shard_restore, ..pending },
-    );
+    moves(catalog).last_step += 1;
+    let (step, logs) = (catalog.last_tenant_move_step(), current_logs(catalog, &pending));
+    let (confirmed_nodes, copy_ends) = Default::default();
+    store(catalog, TenantMove { phase, step, confirmed_nodes, logs, copy_ends, ..pending });
 }
 
-/// Restricts the tenant, unless its streams or the regions have changed since the request in a way that forbids it.
-fn finish(catalog: &mut Catalog, pending: TenantMove, now: Timestamp) {
-    let mut next = catalog.clone();
-    let erasable = if pending.regions.is_empty() { Ok(()) } else { check_old_state_is_erasable(catalog) };
-    match erasable.and_then(|()| restrict_tenant(&mut next, pending.tenant, &pending.regions, now)) {
-        Ok(_) => {
-            *catalog = next;
-            remove_move(catalog, pending.tenant);
+fn current_logs(catalog: &Catalog, pending: &TenantMove) -> v1::CatalogTenantLogs {
+    let regions = catalog.regions().filter(|region| pending.involves(catalog, region.id));
+    v1::CatalogTenantLogs {
+        writers: regions.map(|region| region.origin().into()).collect(),
+        last_shard_restore: catalog.restores().last_shard_restore(),
+        domain_term: catalog.homes.cut_lanes.last_term(pending.tenant),
+    }
+}
+
+/// Describes an unfinished change that depends on the source shards.
+fn obstacle_to_copy(catalog: &Catalog, pending: &TenantMove) -> Option<String> {
+    for region in catalog.event_storing_regions() {
+        let problem = match catalog.shard_set_membership(region.id, pending.first_source_shard()) {
+            Some(ShardSetMembership::Draining | ShardSetMembership::Erasing) => {
+                "is still leaving the tenant; wait for that"
+            }
+            Some(ShardSetMembership::Active) if region.state != RegionState::Active => {
+                "is joining or leaving the cluster; finish or cancel that"
+            }
+            _ => continue,
+        };
+        return Some(format!("region {} {problem}", region.name));
+    }
+    let domain = catalog.homes.domain(pending.tenant);
+    if domain.is_some_and(|domain| domain.pending_move.is_some() || catalog.origin_has_ended(domain.home)) {
+        return Some("the tenant's home is moving; wait for that".to_owned());
+    }
+    catalog.streams_of(pending.tenant, None).find_map(|row| {
+        let problem = if catalog.homes.pending_conversion(row.id).is_some() {
+            "is being converted; wait for that"
+        } else if catalog.homes.home_of_any_stream(row.id)?.pending_move.is_some() {
+            "is changing its home; wait for that"
+        } else if catalog.origin_has_ended(catalog.homes.get(row.id)?.origin) {
+            "has lost its home; give it a new one"
+        } else {
+            return None;
+        };
+        Some(format!("stream {} {problem}", row.name))
+    })
+}
+
+fn switch_to_target(catalog: &mut Catalog, pending: &TenantMove) {
+    let (before, tenant) = (catalog.clone(), pending.tenant);
+    for origin in before.regions().flat_map(|region| region.origins()) {
+        if before.shard_has_ended(ShardId { origin, no: pending.first_source_shard() }) {
+            for row in before.streams_of(tenant, None) {
+                catalog.homes.forget_journal(row.id, origin, !before.origin_has_ended(origin));
+            }
         }
+    }
+    set_tenant_shards(catalog, tenant, pending.target);
+    moves(catalog).moved.entry(tenant.0).or_default().move_count += 1;
+    // Later homes adopt only from the logs that the domain lists.
+    if let Some(domain) = before.homes.domain(tenant) {
+        let mut domain = FailoverDomain::clone(domain);
+        domain.log_ends.extend(&pending.copy_ends);
+        store_domain(catalog, domain);
+    }
+}
+
+/// A tenant's own set is not recorded, because all regions erase it once the streams have left.
+fn record_unerased_source(catalog: &mut Catalog, pending: &TenantMove) {
+    let no = pending.first_source_shard();
+    if catalog.shard_set(no).is_none_or(|set| set.owner == ShardSetOwner::Pool) {
+        let sets = &mut moves(catalog).moved.entry(pending.tenant.0).or_default().unerased_sets;
+        sets.push(no.0.into());
+        sets.dedup();
+    }
+}
+
+/// Changes the tenant's regions, unless something has happened since the request that forbids it.
+fn finish(catalog: &mut Catalog, pending: TenantMove, now: Timestamp) {
+    match apply_requested_regions(catalog, &pending, now) {
+        Ok(()) => remove_move(catalog, pending.tenant),
         Err(error) => {
             store(catalog, TenantMove { phase: Phase::Restricting, blocked_by: error.message, ..pending })
         }
     }
 }
 
-fn remove_move(catalog: &mut Catalog, tenant: TenantId) {
-    let state = moves(catalog);
-    let was_copying = state.pending.remove(&tenant).is_some_and(|row| row.phase == Phase::Copying);
-    state.coordinator_generation += u64::from(was_copying);
-}
-
-/// Whether a home move or a conversion is pending. Those survey the shards that have the tenant's state.
-fn has_moving_home(catalog: &Catalog, tenant: TenantId) -> bool {
-    catalog.streams_of(tenant, None).any(|row| {
-        catalog.homes.pending_conversion(row.id).is_some()
-            || catalog.homes.home_of_any_stream(row.id).is_some_and(|home| home.pending_move.is_some())
+/// Repeats the checks of the original command. A failure changes nothing.
+fn apply_requested_regions(
+    catalog: &mut Catalog,
+    pending: &TenantMove,
+    now: Timestamp,
+) -> Result<(), CatalogError> {
+    let (tenant, regions) = (pending.tenant, &pending.regions);
+    let change =
+        CatalogChange::ShardSets(ShardSetChange::RestrictTenant { tenant, regions: regions.clone() });
+    apply_with_domain_guards(catalog, change, |next, _| {
+        change_regions(next, tenant, regions, now).map(CommandOutcome::ShardSetsChanged)
     })
+    .map(drop)
 }
 
-fn writers(catalog: &Catalog) -> Vec<v1::Origin> {
-    catalog.event_storing_regions().map(|region| region.origin().into()).collect()
+fn change_regions(
+    catalog: &mut Catalog,
+    tenant: TenantId,
+    regions: &BTreeSet<RegionName>,
+    now: Timestamp,
+) -> Result<bool, CatalogError> {
+    let changed = restrict_tenant(catalog, tenant, regions, now)?;
+    record_joining_regions(catalog, tenant);
+    Ok(changed)
+}
+
+/// Lets the regions that were added to a failover domain count once they store its streams. Runs after every command.
+pub(super) fn admit_joined_regions(catalog: &mut Catalog) {
+    for tenant in Vec::from_iter(catalog.shard_sets.tenant_moves.joining_regions.keys().copied()) {
+        record_joining_regions(catalog, TenantId(tenant));
+    }
+}
+
+fn record_joining_regions(catalog: &mut Catalog, tenant: TenantId) {
+    let mut regions = BTreeSet::<u32>::new();
+    for stream in catalog.moves.iter().map(|pending| pending.stream) {
+        if catalog.domain_of(stream).is_some_and(|domain| domain.tenant == tenant) {
+            let joining = catalog.regions().filter(|region| catalog.is_joining_stream(stream, region.id));
+            regions.extend(joining.map(|region| u32::from(region.id.0)));
+        }
+    }
+    let joining_regions = &mut moves(catalog).joining_regions;
+    if regions.is_empty() {
+        joining_regions.remove(&tenant.0);
+    } else {
+        joining_regions.insert(tenant.0, v1::CatalogJoiningRegions { regions: Vec::from_iter(regions) });
+    }
+}
+
+fn remove_move(catalog: &mut Catalog, tenant: TenantId) {
+    let tenants = catalog.tenants.clone();
+    let state = moves(catalog);
+    state.pending.remove(&tenant);
+    state.moved.retain(|id, _| tenants.contains_key(&TenantId(*id)));
+    state.last_step += 1;
 }
 
 fn set_tenant_shards(catalog: &mut Catalog, tenant: TenantId, shards: ShardRange) {

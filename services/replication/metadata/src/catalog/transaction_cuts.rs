@@ -9,6 +9,9 @@ use meridian_wire::v1::{CatalogRevokedCommit, CatalogTransactionCut, CommitId, L
 use super::cut_lanes::CutTransaction;
 use super::homes::StreamHomes;
 
+/// The `last_commit` of a cut that stands for a discarded journal.
+const ALL_COMMITS: u64 = u64::MAX;
+
 /// The outcome of a transactional batch after moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutOutcome {
@@ -71,6 +74,25 @@ impl StreamHomes {
         cuts.filter(move |cut| cut.origin == Some(origin.into()))
     }
 
+    /// Records that a tenant move has discarded the journal of an earlier home. If `origin` can return, a cut that keeps
+    /// everything closes its terms, because a cut of its next journal would exclude their commits.
+    pub(super) fn forget_journal(&mut self, stream: StreamId, origin: Origin, can_return: bool) {
+        let current_term =
+            self.get(stream).or(self.former_home(stream)).map_or(0, |home| u32::from(home.term));
+        let Some(history) = self.transaction_cuts.get_mut(&stream) else { return };
+        let origin = Some(origin.into());
+        history.cuts.iter_mut().filter(|cut| cut.origin == origin).for_each(|cut| cut.journal_end = 0);
+        if can_return && current_term > 1 {
+            let term = current_term - 1;
+            history.cuts.push(CatalogTransactionCut {
+                origin,
+                term,
+                last_commit: ALL_COMMITS,
+                ..Default::default()
+            });
+        }
+    }
+
     /// Iterates over the cuts that decide transactions of a lane, oldest first.
     pub fn lane_cuts(&self, lane: Lane) -> impl Iterator<Item = &LaneCommits> {
         self.transaction_cuts(lane.stream, lane.origin)
@@ -80,6 +102,9 @@ impl StreamHomes {
     /// Returns the offset from which a new cut depends on the journal. Markers or earlier cuts decide what precedes it.
     pub fn journal_start(&self, lane: Lane) -> Offset {
         let first_term = self.transaction_cuts.get(&lane.stream).map_or(0, |history| history.first_term);
+        let discarded =
+            self.transaction_cuts(lane.stream, lane.origin).filter(|cut| cut.last_commit == ALL_COMMITS);
+        let first_term = discarded.map(|cut| cut.term + 1).fold(first_term, u32::max);
         let is_decided = |segment: &&Segment| {
             segment.origin == lane.origin
                 && (u32::from(segment.term) < first_term || segment.kind == SegmentKind::Forced)

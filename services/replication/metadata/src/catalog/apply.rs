@@ -45,7 +45,7 @@ use super::shard_set_changes::{
 use super::shard_set_wire::ShardSetChange;
 use super::state::{BootstrapInfo, Catalog, MAX_RECORDED_REPLIES, RecordedReply};
 use super::stream_restores::{record_deletion, restore_stream};
-use super::tenant_move_changes::{advance_tenant_move, set_tenant_regions};
+use super::tenant_move_changes::{admit_joined_regions, advance_tenant_move, set_tenant_regions};
 use super::tier_changes::{change_tiers, erase_departed_tiers};
 use crate::catalog::FeatureLevel;
 
@@ -143,6 +143,7 @@ impl Catalog {
             erase_departed_tiers(self, proposed_at);
         }
         moves.advance_moves(self, proposed_at);
+        admit_joined_regions(self);
         advance_shard_set_retirement(self);
         if let Some(topology) = metered_topology {
             topology.record_facts_for_changes(self, proposed_at);
@@ -299,7 +300,7 @@ impl Catalog {
                 check_region_lock(self, tenant, &regions)?;
                 set_tenant_regions(self, tenant, regions, at)?
             }
-            ShardSetChange::AdvanceTenantMove(command) => advance_tenant_move(self, command, at),
+            ShardSetChange::AdvanceTenantMove(command) => advance_tenant_move(self, &command, at)?,
             ShardSetChange::SetRegionLock { tenant, locked } => set_region_lock(self, tenant, locked)?,
             ShardSetChange::SetDefaultShardCount(count) => set_default_shard_count(self, count)?,
             ShardSetChange::FinishDraining { set, region, expected_version } => {

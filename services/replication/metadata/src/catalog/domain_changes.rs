@@ -95,20 +95,23 @@ pub fn check_may_survive(
         ));
     };
     check_automatic_failover(catalog, true)?;
-    if regions_of_domain(catalog, tenant).len() < 2 {
+    if regions_of_domain(catalog, tenant).len() < 2
+        || catalog.tenant_move(tenant).is_some_and(|pending| pending.regions.len() == 1)
+    {
         return Err(stream_home_error(format!(
             "tenant {name} cannot survive the loss of a region, because only one region stores it; use a tenant with two or more regions"
         )));
     }
-    if catalog.tenant_move(tenant).is_some() {
-        return Err(stream_home_error(format!(
-            "tenant {name} cannot survive the loss of a region yet, because it is being restricted; wait for that"
-        )));
-    }
+    // The domain ignores a region that the tenant has left, but its first move needs all streams in the others.
+    let only_loses_regions = |stream: StreamId| {
+        catalog.tenant_move_count(tenant) > 0
+            && !catalog.regions().any(|region| catalog.is_joining_stream(stream, region.id))
+    };
     let is_changing = |row: &&Arc<StreamRow>| {
         !excluded.contains(&row.id)
             && catalog.moves.get(row.id).is_some()
             && !is_placed_as_configured(catalog, row)
+            && !only_loses_regions(row.id)
     };
     if let Some(row) = catalog.streams_of(tenant, None).find(is_changing) {
         return Err(stream_home_error(format!(

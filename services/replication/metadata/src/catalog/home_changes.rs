@@ -319,6 +319,7 @@ pub fn regions_of_domain(catalog: &Catalog, tenant: TenantId) -> Vec<RegionId> {
     let mut regions: Vec<RegionId> =
         regions_of_shard(catalog, ShardNo(first_shard)).map(|region| region.id).collect();
     if let Some(domain) = catalog.homes.domain(tenant) {
+        regions.retain(|region| catalog.counts_for_domain(tenant, *region));
         regions.sort_by_key(|region| {
             domain.preferred_regions.iter().take_while(|other| *other != region).count()
         });

@@ -72,6 +72,7 @@ mod stream_restores;
 mod stream_table;
 mod tenant_move_changes;
 mod tenant_move_rows;
+mod tenant_moves;
 #[cfg(test)]
 mod tests;
 mod tier_changes;

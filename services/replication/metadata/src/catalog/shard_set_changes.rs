@@ -410,6 +410,7 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
         || catalog.stream_deletions().any(|deletion| deletion.stream.shard_set_shards == shards);
     catalog.streams.uses_set(set.id())
         || catalog.moves.uses_set(set.id())
+        || catalog.tenant_moves().any(|pending| pending.source == shards || pending.target == set.shards)
         || match &set.owner {
             ShardSetOwner::Streams(_) | ShardSetOwner::TenantPool(_) => has_deleted_stream(),
             ShardSetOwner::Pool => {
@@ -418,7 +419,6 @@ fn is_shard_set_in_use(catalog: &Catalog, set: &ShardSetRow) -> bool {
             ShardSetOwner::Tenant(tenant) => {
                 catalog.tenant(*tenant).is_some_and(|row| row.shard_set_shards == shards)
                     || (has_deleted_stream() && !is_stored_nowhere(catalog, set))
-                    || catalog.tenant_move(*tenant).is_some_and(|pending| pending.target == set.shards)
             }
             ShardSetOwner::Shared { .. } => catalog.default_shards() == shards || has_deleted_stream(),
             ShardSetOwner::Retired => false,

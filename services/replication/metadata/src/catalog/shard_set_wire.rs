@@ -8,6 +8,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::catalog_shard_set_change::Change as WireChange;
 use meridian_wire::v1::stream_region::State;
 
+use super::domains::{log_ends_from_wire, log_ends_to_wire};
 use super::error::{CatalogError, malformed_error};
 use super::fields::{field_to_u16, invalid_name_error, shard_range_from_wire, shard_range_to_wire};
 use super::rows::StreamSettings;
@@ -42,7 +43,7 @@ impl From<&ShardSetChange> for v1::CatalogShardSetChange {
                 let regions = regions.iter().map(ToString::to_string).collect();
                 WireChange::RestrictTenant(v1::CatalogRestrictTenant { tenant_id: tenant.0, regions })
             }
-            ShardSetChange::AdvanceTenantMove(command) => WireChange::AdvanceTenantMove(*command),
+            ShardSetChange::AdvanceTenantMove(command) => WireChange::AdvanceTenantMove(command.clone()),
             &ShardSetChange::SetRegionLock { tenant, locked } => {
                 WireChange::SetRegionLock(v1::CatalogSetRegionLock { tenant_id: tenant.0, locked })
             }
@@ -247,17 +248,14 @@ impl TenantMoves {
             confirmed_nodes: row.confirmed_nodes.iter().map(|node| node.0).collect(),
             abandoned_copies: row.abandoned_copies,
             blocked_by: row.blocked_by.clone(),
-            writers: row.writers.clone(),
-            last_shard_restore: row.last_shard_restore,
+            logs: Some(row.logs.clone()),
+            source: row.source.map(shard_range_to_wire),
+            copy_ends: log_ends_to_wire(&row.copy_ends),
         });
-        let moved = self.unmoved_origins.iter().map(|(tenant, origins)| v1::CatalogMovedTenant {
-            tenant_id: tenant.0,
-            unmoved_origins: origins.clone(),
-        });
-        (self.last_step > 0).then(|| v1::CatalogTenantMoves {
+        (*self != Self::default()).then(|| v1::CatalogTenantMoves {
             pending: pending.collect(),
-            moved: moved.collect(),
-            coordinator_generation: self.coordinator_generation,
+            moved: self.moved.clone(),
+            joining_regions: self.joining_regions.clone(),
             last_step: self.last_step,
         })
     }
@@ -274,19 +272,16 @@ impl TenantMoves {
                 confirmed_nodes: row.confirmed_nodes.into_iter().map(NodeId).collect(),
                 abandoned_copies: row.abandoned_copies,
                 blocked_by: row.blocked_by,
-                writers: row.writers,
-                last_shard_restore: row.last_shard_restore,
+                logs: row.logs.unwrap_or_default(),
+                source: row.source.map(shard_range_from_wire).transpose()?,
+                copy_ends: log_ends_from_wire(&row.copy_ends)?,
             };
             pending.insert(row.tenant, row);
         }
         Ok(Self {
             pending,
-            unmoved_origins: wire
-                .moved
-                .into_iter()
-                .map(|row| (TenantId(row.tenant_id), row.unmoved_origins))
-                .collect(),
-            coordinator_generation: wire.coordinator_generation,
+            moved: wire.moved,
+            joining_regions: wire.joining_regions,
             last_step: wire.last_step,
         })
     }

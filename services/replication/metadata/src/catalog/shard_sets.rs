@@ -20,7 +20,6 @@ use super::move_rows::{MovePhase, StreamMove, StreamPlacement};
 use super::rows::StreamRow;
 use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow};
 use super::state::Catalog;
-use super::tenant_move_rows::{TenantMove, TenantMovePhase};
 
 impl Catalog {
     /// Returns the set that contains the shard number. A retired set is found until every region has erased it.
@@ -182,7 +181,7 @@ impl Catalog {
 
     /// Returns the shard in which `origin` stores the state of a group, queue or transaction.
     pub fn shard_of_group(&self, origin: Origin, tenant: TenantId, name: &str) -> Option<ShardId> {
-        let range = self.shard_range(origin, self.group_state_set(origin, tenant))?;
+        let range = self.shard_range(origin, self.tenant(tenant).and_then(|row| row.shard_set_shards))?;
         Some(ShardId { origin, no: range.shard_of_group(tenant, name) })
     }
 
@@ -190,7 +189,10 @@ impl Catalog {
     pub fn group_state_shards(&self, region: RegionId, tenant: TenantId) -> Vec<ShardId> {
         let origins = self.region(region).into_iter().flat_map(|region| region.origins());
         let ranges = origins.filter_map(|origin| {
-            Some((origin, self.shard_range(origin, self.group_state_set(origin, tenant))?))
+            Some((
+                origin,
+                self.shard_range(origin, self.tenant(tenant).and_then(|row| row.shard_set_shards))?,
+            ))
         });
         ranges.flat_map(|(origin, range)| range.iter().map(move |no| ShardId { origin, no })).collect()
     }
@@ -298,7 +300,7 @@ impl Catalog {
     /// Returns the shards in which `origin` stores the streams, groups and transactions of a tenant's failover domain.
     pub fn shards_of_domain(&self, tenant: TenantId, origin: Origin) -> BTreeSet<ShardId> {
         let mut sets: Vec<_> = self.covered_streams(tenant).map(|row| row.shard_set_shards).collect();
-        sets.extend(self.tenant(tenant).map(|_| self.group_state_set(origin, tenant)));
+        sets.extend(self.tenant(tenant).map(|row| row.shard_set_shards));
         sets.dedup();
         let ranges = sets.into_iter().filter_map(|set| self.shard_range(origin, set));
         ranges.flat_map(ShardRange::iter).map(|no| ShardId { origin, no }).collect()
@@ -311,53 +313,5 @@ impl Catalog {
 
     pub fn priority_of(&self, no: ShardNo) -> Priority {
         self.shard_set(no).map_or_else(Priority::default, |set| set.priority)
-    }
-}
-
-// Tenant moves.
-impl Catalog {
-    pub fn tenant_move(&self, tenant: TenantId) -> Option<&TenantMove> {
-        self.shard_sets.tenant_moves.pending.get(&tenant)
-    }
-
-    pub fn tenant_moves(&self) -> impl Iterator<Item = &TenantMove> {
-        self.shard_sets.tenant_moves.pending.values()
-    }
-
-    /// Returns the move that the nodes work on. There is at most one, because each shard has one fence row.
-    pub fn active_tenant_move(&self) -> Option<&TenantMove> {
-        self.tenant_moves()
-            .find(|row| !matches!(row.phase, TenantMovePhase::Queued | TenantMovePhase::Restricting))
-    }
-
-    /// Increases whenever a copy of a tenant's state begins or ends. Coordinators then reload their state.
-    pub fn coordinator_generation(&self) -> u64 {
-        self.shard_sets.tenant_moves.coordinator_generation
-    }
-
-    /// Whether the leader of `shard` may serve the tenant's groups called `name`.
-    pub fn may_coordinate(&self, shard: ShardId, tenant: TenantId, name: &str) -> bool {
-        self.tenant_move(tenant).is_none_or(|row| row.phase != TenantMovePhase::Copying)
-            && !self.has_unused_copy(shard, tenant, name)
-    }
-
-    /// Whether any rows that `shard` has of the groups called `name` are a tenant move's staged or replaced copy.
-    pub fn has_unused_copy(&self, shard: ShardId, tenant: TenantId, name: &str) -> bool {
-        (shard.no.is_in_set() || self.shard_sets.tenant_moves.unmoved_origins.contains_key(&tenant))
-            && self.shard_of_group(shard.origin, tenant, name) != Some(shard)
-    }
-
-    /// Returns the shard set that has the state which `origin` wrote for a tenant. `None` for the default shards.
-    pub(super) fn group_state_set(&self, origin: Origin, tenant: TenantId) -> Option<ShardRange> {
-        let unmoved = self.shard_sets.tenant_moves.unmoved_origins.get(&tenant);
-        let has_moved = unmoved.is_none_or(|origins| !origins.contains(&origin.into()));
-        self.tenant(tenant)?.shard_set_shards.filter(|_| has_moved)
-    }
-
-    /// Returns the nodes that have not confirmed the move's current step.
-    pub fn unconfirmed_nodes_of(&self, pending: &TenantMove) -> Vec<NodeId> {
-        let nodes =
-            self.nodes().filter(|node| self.event_storing_regions().any(|region| region.id == node.region));
-        nodes.map(|node| node.id).filter(|node| !pending.confirmed_nodes.contains(node)).collect()
     }
 }

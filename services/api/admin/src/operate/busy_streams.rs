@@ -27,7 +27,6 @@ const CHECKS_PER_PHASE: usize = 2;
 struct LaneSample {
     written: u64,
     retained: u64,
-    has_transactions: bool,
 }
 
 /// Runs on every node, but only a region's busiest node acts. Never returns.
@@ -65,8 +64,6 @@ async fn relieve_busiest_shard(admin: &Admin) -> Result<(), ApiError> {
         let load = streams.entry(lane.stream).or_insert_with(|| describe_stream(&catalog, lane));
         load.rates.push((lane.partition, rate));
         load.retained_bytes += bytes.retained;
-        // Overlapping transactions could keep the move from ever switching.
-        load.is_movable &= !bytes.has_transactions;
     }
     if let Some((stream, shard_count)) = choose_move(&streams, room_for_copy(&balance_status(admin))) {
         let plan = v1::CatalogPlanMove { set: None, shard_count: shard_count.into() };
@@ -104,15 +101,8 @@ async fn measure_lanes(admin: &Admin, shard: ShardId) -> Result<BTreeMap<Lane, L
     run_blocking(move || {
         let mut lanes = BTreeMap::new();
         for (lane, state) in reader.all_lanes()?.into_iter().filter(|(_, state)| state.shard == shard) {
-            let (written, has_transactions) = (state.total_bytes, reader.lane_has_transactions(lane)?);
-            lanes.insert(
-                lane,
-                LaneSample {
-                    written,
-                    retained: written.saturating_sub(state.dropped_bytes),
-                    has_transactions,
-                },
-            );
+            let written = state.total_bytes;
+            lanes.insert(lane, LaneSample { written, retained: written.saturating_sub(state.dropped_bytes) });
         }
         Ok(lanes)
     })

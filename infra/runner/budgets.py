@@ -57,6 +57,7 @@ BUDGETS = {
     "chaos:machines": Budget(cpu=150, elapsed=355),
     "chaos:storage": Budget(cpu=185, elapsed=135),
     "chaos:zones": Budget(cpu=60, elapsed=60),
+    "chaos:moves": Budget(cpu=150, elapsed=150),
     "chaos:other": Budget(cpu=455, elapsed=415),
     "sim:tiering": Budget(cpu=180, elapsed=120),
     "sim:placement": Budget(cpu=300, elapsed=200),

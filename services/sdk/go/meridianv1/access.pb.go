@@ -372,8 +372,12 @@ type Tenant struct {
 	SurvivalStatus *SurvivalStatus `protobuf:"bytes,57,opt,name=survival_status,json=survivalStatus,proto3" json:"survival_status,omitempty"`
 	// Whether the tenant cannot gain regions. See `SetTenantRegionsLock`.
 	RegionsLocked bool `protobuf:"varint,58,opt,name=regions_locked,json=regionsLocked,proto3" json:"regions_locked,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// Says what a change of the tenant's regions waits for, while its state or its streams move. Otherwise empty.
+	MoveProgress string `protobuf:"bytes,420,opt,name=move_progress,json=moveProgress,proto3" json:"move_progress,omitempty"`
+	// Whether excluded regions keep group state from before the restriction, in the logs of a restored or removed region.
+	HasUnerasableGroupState bool `protobuf:"varint,421,opt,name=has_unerasable_group_state,json=hasUnerasableGroupState,proto3" json:"has_unerasable_group_state,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *Tenant) Reset() {
@@ -444,6 +448,20 @@ func (x *Tenant) GetSurvivalStatus() *SurvivalStatus {
 func (x *Tenant) GetRegionsLocked() bool {
 	if x != nil {
 		return x.RegionsLocked
+	}
+	return false
+}
+
+func (x *Tenant) GetMoveProgress() string {
+	if x != nil {
+		return x.MoveProgress
+	}
+	return ""
+}
+
+func (x *Tenant) GetHasUnerasableGroupState() bool {
+	if x != nil {
+		return x.HasUnerasableGroupState
 	}
 	return false
 }
@@ -885,7 +903,10 @@ type SetTenantRegionsRequest struct {
 	// Name of the tenant.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Empty for all regions.
-	Regions       []string `protobuf:"bytes,2,rep,name=regions,proto3" json:"regions,omitempty"`
+	Regions []string `protobuf:"bytes,2,rep,name=regions,proto3" json:"regions,omitempty"`
+	// Allows a change that copies the tenant's data to other shards, such as the first restriction of a tenant that has
+	// streams, or the return of a region that has erased the tenant. Without it, such a change fails with CATALOG_REFUSED.
+	MoveStreams   bool `protobuf:"varint,3,opt,name=move_streams,json=moveStreams,proto3" json:"move_streams,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -932,6 +953,13 @@ func (x *SetTenantRegionsRequest) GetRegions() []string {
 		return x.Regions
 	}
 	return nil
+}
+
+func (x *SetTenantRegionsRequest) GetMoveStreams() bool {
+	if x != nil {
+		return x.MoveStreams
+	}
+	return false
 }
 
 // Response message for `SetTenantRegions`.
@@ -2764,14 +2792,16 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x13CheckAccessResponse\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x10\n" +
 	"\x03why\x18\x02 \x01(\tR\x03why\x12#\n" +
-	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\xb4\x02\n" +
+	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\x98\x03\n" +
 	"\x06Tenant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\aregions\x182 \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\x12A\n" +
 	"\x0ekafka_defaults\x187 \x01(\v2\x1a.meridian.v1.KafkaDefaultsR\rkafkaDefaults\x121\n" +
 	"\bsurvival\x188 \x01(\v2\x15.meridian.v1.SurvivalR\bsurvival\x12D\n" +
 	"\x0fsurvival_status\x189 \x01(\v2\x1b.meridian.v1.SurvivalStatusR\x0esurvivalStatus\x12%\n" +
-	"\x0eregions_locked\x18: \x01(\bR\rregionsLocked\"\xc1\x01\n" +
+	"\x0eregions_locked\x18: \x01(\bR\rregionsLocked\x12$\n" +
+	"\rmove_progress\x18\xa4\x03 \x01(\tR\fmoveProgress\x12<\n" +
+	"\x1ahas_unerasable_group_state\x18\xa5\x03 \x01(\bR\x17hasUnerasableGroupState\"\xc1\x01\n" +
 	"\bSurvival\x12.\n" +
 	"\x04goal\x18\x01 \x01(\x0e2\x1a.meridian.v1.Survival.GoalR\x04goal\x12+\n" +
 	"\x11preferred_regions\x18\x02 \x03(\tR\x10preferredRegions\x12)\n" +
@@ -2801,10 +2831,11 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x126\n" +
 	"\bdefaults\x18\x02 \x01(\v2\x1a.meridian.v1.KafkaDefaultsR\bdefaults\"4\n" +
 	"\x18SetKafkaDefaultsResponse\x12\x18\n" +
-	"\achanged\x18\x01 \x01(\bR\achanged\"G\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"j\n" +
 	"\x17SetTenantRegionsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
-	"\aregions\x18\x02 \x03(\tR\aregions\"\x1a\n" +
+	"\aregions\x18\x02 \x03(\tR\aregions\x12!\n" +
+	"\fmove_streams\x18\x03 \x01(\bR\vmoveStreams\"\x1a\n" +
 	"\x18SetTenantRegionsResponse\"X\n" +
 	"\x1bSetTenantRegionsLockRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +

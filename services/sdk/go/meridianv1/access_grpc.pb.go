@@ -71,9 +71,10 @@ type AccessServiceClient interface {
 	// Creates a tenant. Fails with BAD_NAME if the name is invalid.
 	CreateTenant(ctx context.Context, in *CreateTenantRequest, opts ...grpc.CallOption) (*CreateTenantResponse, error)
 	// Restricts a tenant's streams, dead letters and group state to some regions, or changes these regions. A region
-	// that is no longer listed erases its copy, and cannot be added again. Requires feature level 13.
+	// that is no longer listed erases its copy. Requires feature level 13.
 	//
-	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams, or if a locked tenant would gain a region.
+	// A change that needs `move_streams` requires feature level 14, and continues in the background; see
+	// `Tenant.move_progress`. Fails with CATALOG_REFUSED if a locked tenant would gain a region.
 	SetTenantRegions(ctx context.Context, in *SetTenantRegionsRequest, opts ...grpc.CallOption) (*SetTenantRegionsResponse, error)
 	// Locks or unlocks a restricted tenant's regions. A locked tenant can lose regions, but cannot gain any. No other
 	// call unlocks a tenant. Requires feature level 14.
@@ -355,9 +356,10 @@ type AccessServiceServer interface {
 	// Creates a tenant. Fails with BAD_NAME if the name is invalid.
 	CreateTenant(context.Context, *CreateTenantRequest) (*CreateTenantResponse, error)
 	// Restricts a tenant's streams, dead letters and group state to some regions, or changes these regions. A region
-	// that is no longer listed erases its copy, and cannot be added again. Requires feature level 13.
+	// that is no longer listed erases its copy. Requires feature level 13.
 	//
-	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams, or if a locked tenant would gain a region.
+	// A change that needs `move_streams` requires feature level 14, and continues in the background; see
+	// `Tenant.move_progress`. Fails with CATALOG_REFUSED if a locked tenant would gain a region.
 	SetTenantRegions(context.Context, *SetTenantRegionsRequest) (*SetTenantRegionsResponse, error)
 	// Locks or unlocks a restricted tenant's regions. A locked tenant can lose regions, but cannot gain any. No other
 	// call unlocks a tenant. Requires feature level 14.

@@ -2007,7 +2007,7 @@ type ZoneSurvival struct {
 	Zones []string `protobuf:"bytes,2,rep,name=zones,proto3" json:"zones,omitempty"`
 	// Why the region is at risk, as lower-case phrases for display.
 	Reasons []string `protobuf:"bytes,3,rep,name=reasons,proto3" json:"reasons,omitempty"`
-	// What the operator should do, as a lower-case phrase. Empty unless the region is at risk.
+	// The action that would let the region survive a zone, as a lower-case phrase for display. Empty unless the region is at risk.
 	Remedy string `protobuf:"bytes,4,opt,name=remedy,proto3" json:"remedy,omitempty"`
 	// Number of shards, including mirrored shards, that would lose their majority with some zone.
 	ShardsAtRisk  uint32 `protobuf:"varint,5,opt,name=shards_at_risk,json=shardsAtRisk,proto3" json:"shards_at_risk,omitempty"`

@@ -134,6 +134,65 @@ func (CleanupPolicy) EnumDescriptor() ([]byte, []int) {
 	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
 }
 
+type StreamMove_State int32
+
+const (
+	StreamMove_STATE_UNSPECIFIED StreamMove_State = 0
+	// Waits for other moves.
+	StreamMove_STATE_QUEUED StreamMove_State = 1
+	// Clients use the old shards, while the events are copied.
+	StreamMove_STATE_COPYING StreamMove_State = 2
+	// Publishers are paused. An attempt that fails returns to COPYING.
+	StreamMove_STATE_SWITCHING StreamMove_State = 3
+	// Nodes delete the copy that is no longer used. The move cannot be cancelled.
+	StreamMove_STATE_CLEANING_UP StreamMove_State = 4
+)
+
+// Enum value maps for StreamMove_State.
+var (
+	StreamMove_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "STATE_QUEUED",
+		2: "STATE_COPYING",
+		3: "STATE_SWITCHING",
+		4: "STATE_CLEANING_UP",
+	}
+	StreamMove_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"STATE_QUEUED":      1,
+		"STATE_COPYING":     2,
+		"STATE_SWITCHING":   3,
+		"STATE_CLEANING_UP": 4,
+	}
+)
+
+func (x StreamMove_State) Enum() *StreamMove_State {
+	p := new(StreamMove_State)
+	*p = x
+	return p
+}
+
+func (x StreamMove_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StreamMove_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_streams_proto_enumTypes[2].Descriptor()
+}
+
+func (StreamMove_State) Type() protoreflect.EnumType {
+	return &file_meridian_v1_streams_proto_enumTypes[2]
+}
+
+func (x StreamMove_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StreamMove_State.Descriptor instead.
+func (StreamMove_State) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1, 0}
+}
+
 // How the segment ended.
 type HomeSegment_Kind int32
 
@@ -174,11 +233,11 @@ func (x HomeSegment_Kind) String() string {
 }
 
 func (HomeSegment_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_streams_proto_enumTypes[2].Descriptor()
+	return file_meridian_v1_streams_proto_enumTypes[3].Descriptor()
 }
 
 func (HomeSegment_Kind) Type() protoreflect.EnumType {
-	return &file_meridian_v1_streams_proto_enumTypes[2]
+	return &file_meridian_v1_streams_proto_enumTypes[3]
 }
 
 func (x HomeSegment_Kind) Number() protoreflect.EnumNumber {
@@ -187,7 +246,7 @@ func (x HomeSegment_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use HomeSegment_Kind.Descriptor instead.
 func (HomeSegment_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5, 0}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6, 0}
 }
 
 // A region that is removed from a stream goes through these states in order.
@@ -234,11 +293,11 @@ func (x StreamRegion_State) String() string {
 }
 
 func (StreamRegion_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_streams_proto_enumTypes[3].Descriptor()
+	return file_meridian_v1_streams_proto_enumTypes[4].Descriptor()
 }
 
 func (StreamRegion_State) Type() protoreflect.EnumType {
-	return &file_meridian_v1_streams_proto_enumTypes[3]
+	return &file_meridian_v1_streams_proto_enumTypes[4]
 }
 
 func (x StreamRegion_State) Number() protoreflect.EnumNumber {
@@ -247,7 +306,7 @@ func (x StreamRegion_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StreamRegion_State.Descriptor instead.
 func (StreamRegion_State) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7, 0}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8, 0}
 }
 
 type LogCompactionStatus_State int32
@@ -293,11 +352,11 @@ func (x LogCompactionStatus_State) String() string {
 }
 
 func (LogCompactionStatus_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_streams_proto_enumTypes[4].Descriptor()
+	return file_meridian_v1_streams_proto_enumTypes[5].Descriptor()
 }
 
 func (LogCompactionStatus_State) Type() protoreflect.EnumType {
-	return &file_meridian_v1_streams_proto_enumTypes[4]
+	return &file_meridian_v1_streams_proto_enumTypes[5]
 }
 
 func (x LogCompactionStatus_State) Number() protoreflect.EnumNumber {
@@ -306,7 +365,7 @@ func (x LogCompactionStatus_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LogCompactionStatus_State.Descriptor instead.
 func (LogCompactionStatus_State) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10, 0}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11, 0}
 }
 
 // A named, partitioned sequence of events. By default, it is available in every region.
@@ -347,7 +406,10 @@ type Stream struct {
 	// Set if the stream's lanes and offsets come from a backup.
 	RestoredFrom *StreamSource `protobuf:"bytes,212,opt,name=restored_from,json=restoredFrom,proto3" json:"restored_from,omitempty"`
 	// True while a restore is unfinished. The stream then rejects publishes.
-	Restoring     bool `protobuf:"varint,213,opt,name=restoring,proto3" json:"restoring,omitempty"`
+	Restoring bool `protobuf:"varint,213,opt,name=restoring,proto3" json:"restoring,omitempty"`
+	// Set while the stream moves to other shards, until its old copy is deleted. `settings` has the requested regions and
+	// priority meanwhile, and a region that is to be excluded is DRAINING until the switch.
+	ShardMove     *StreamMove `protobuf:"bytes,420,opt,name=shard_move,json=shardMove,proto3" json:"shard_move,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -501,6 +563,111 @@ func (x *Stream) GetRestoring() bool {
 	return false
 }
 
+func (x *Stream) GetShardMove() *StreamMove {
+	if x != nil {
+		return x.ShardMove
+	}
+	return nil
+}
+
+// A move of a stream to other shards.
+type StreamMove struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	State StreamMove_State       `protobuf:"varint,1,opt,name=state,proto3,enum=meridian.v1.StreamMove_State" json:"state,omitempty"`
+	// Unset for the regions' own shards.
+	Target *ShardRange `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"`
+	// Estimates, which are updated from time to time. Both are 0 until then.
+	CopiedBytes uint64 `protobuf:"varint,3,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
+	TotalBytes  uint64 `protobuf:"varint,4,opt,name=total_bytes,json=totalBytes,proto3" json:"total_bytes,omitempty"`
+	// What last held up the move, if anything. The cluster keeps trying.
+	WaitingFor string `protobuf:"bytes,5,opt,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
+	// In CLEANING_UP, IDs of the nodes that have yet to confirm.
+	PendingNodes []uint32 `protobuf:"varint,6,rep,packed,name=pending_nodes,json=pendingNodes,proto3" json:"pending_nodes,omitempty"`
+	// Names of the added regions, which are ACTIVE but serve the stream only after the switch.
+	JoiningRegions []string `protobuf:"bytes,7,rep,name=joining_regions,json=joiningRegions,proto3" json:"joining_regions,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *StreamMove) Reset() {
+	*x = StreamMove{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamMove) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamMove) ProtoMessage() {}
+
+func (x *StreamMove) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamMove.ProtoReflect.Descriptor instead.
+func (*StreamMove) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *StreamMove) GetState() StreamMove_State {
+	if x != nil {
+		return x.State
+	}
+	return StreamMove_STATE_UNSPECIFIED
+}
+
+func (x *StreamMove) GetTarget() *ShardRange {
+	if x != nil {
+		return x.Target
+	}
+	return nil
+}
+
+func (x *StreamMove) GetCopiedBytes() uint64 {
+	if x != nil {
+		return x.CopiedBytes
+	}
+	return 0
+}
+
+func (x *StreamMove) GetTotalBytes() uint64 {
+	if x != nil {
+		return x.TotalBytes
+	}
+	return 0
+}
+
+func (x *StreamMove) GetWaitingFor() string {
+	if x != nil {
+		return x.WaitingFor
+	}
+	return ""
+}
+
+func (x *StreamMove) GetPendingNodes() []uint32 {
+	if x != nil {
+		return x.PendingNodes
+	}
+	return nil
+}
+
+func (x *StreamMove) GetJoiningRegions() []string {
+	if x != nil {
+		return x.JoiningRegions
+	}
+	return nil
+}
+
 // The backed-up stream from which a stream is restored.
 type StreamSource struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -524,7 +691,7 @@ type StreamSource struct {
 
 func (x *StreamSource) Reset() {
 	*x = StreamSource{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -536,7 +703,7 @@ func (x *StreamSource) String() string {
 func (*StreamSource) ProtoMessage() {}
 
 func (x *StreamSource) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -549,7 +716,7 @@ func (x *StreamSource) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamSource.ProtoReflect.Descriptor instead.
 func (*StreamSource) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *StreamSource) GetClusterUuid() string {
@@ -612,7 +779,7 @@ type OriginMapping struct {
 
 func (x *OriginMapping) Reset() {
 	*x = OriginMapping{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -624,7 +791,7 @@ func (x *OriginMapping) String() string {
 func (*OriginMapping) ProtoMessage() {}
 
 func (x *OriginMapping) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -637,7 +804,7 @@ func (x *OriginMapping) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OriginMapping.ProtoReflect.Descriptor instead.
 func (*OriginMapping) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *OriginMapping) GetSource() *Origin {
@@ -672,7 +839,7 @@ type HomeSettings struct {
 
 func (x *HomeSettings) Reset() {
 	*x = HomeSettings{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -684,7 +851,7 @@ func (x *HomeSettings) String() string {
 func (*HomeSettings) ProtoMessage() {}
 
 func (x *HomeSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -697,7 +864,7 @@ func (x *HomeSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeSettings.ProtoReflect.Descriptor instead.
 func (*HomeSettings) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *HomeSettings) GetRegion() string {
@@ -744,7 +911,7 @@ type HomeStatus struct {
 
 func (x *HomeStatus) Reset() {
 	*x = HomeStatus{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -756,7 +923,7 @@ func (x *HomeStatus) String() string {
 func (*HomeStatus) ProtoMessage() {}
 
 func (x *HomeStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -769,7 +936,7 @@ func (x *HomeStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeStatus.ProtoReflect.Descriptor instead.
 func (*HomeStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *HomeStatus) GetTerm() uint32 {
@@ -833,7 +1000,7 @@ type HomeSegment struct {
 
 func (x *HomeSegment) Reset() {
 	*x = HomeSegment{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -845,7 +1012,7 @@ func (x *HomeSegment) String() string {
 func (*HomeSegment) ProtoMessage() {}
 
 func (x *HomeSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -858,7 +1025,7 @@ func (x *HomeSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeSegment.ProtoReflect.Descriptor instead.
 func (*HomeSegment) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *HomeSegment) GetRegion() string {
@@ -907,7 +1074,7 @@ type ShardRange struct {
 
 func (x *ShardRange) Reset() {
 	*x = ShardRange{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -919,7 +1086,7 @@ func (x *ShardRange) String() string {
 func (*ShardRange) ProtoMessage() {}
 
 func (x *ShardRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -932,7 +1099,7 @@ func (x *ShardRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRange.ProtoReflect.Descriptor instead.
 func (*ShardRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ShardRange) GetFirst() uint32 {
@@ -963,7 +1130,7 @@ type StreamRegion struct {
 
 func (x *StreamRegion) Reset() {
 	*x = StreamRegion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -975,7 +1142,7 @@ func (x *StreamRegion) String() string {
 func (*StreamRegion) ProtoMessage() {}
 
 func (x *StreamRegion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -988,7 +1155,7 @@ func (x *StreamRegion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRegion.ProtoReflect.Descriptor instead.
 func (*StreamRegion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *StreamRegion) GetName() string {
@@ -1023,7 +1190,7 @@ type StreamRegions struct {
 
 func (x *StreamRegions) Reset() {
 	*x = StreamRegions{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1202,7 @@ func (x *StreamRegions) String() string {
 func (*StreamRegions) ProtoMessage() {}
 
 func (x *StreamRegions) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1215,7 @@ func (x *StreamRegions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRegions.ProtoReflect.Descriptor instead.
 func (*StreamRegions) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StreamRegions) GetNames() []string {
@@ -1108,8 +1275,8 @@ type StreamSettings struct {
 	// Removing both labels stops uploads and eviction. Uploaded events stay readable.
 	LocalRetentionBytes *uint64 `protobuf:"varint,18,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
 	// Restricts the stream to these regions. Requires feature level 13. If unset in `UpdateStream`, the current value is
-	// preserved. It can be changed only if the stream was created with regions, or with a low or high priority. A region
-	// that was removed cannot be added again. Nodes older than release 0.3.0 ignore the field, so check `Stream.regions`.
+	// preserved. A change can start a `Stream.shard_move`, which requires feature level 14.
+	// Nodes older than release 0.3.0 ignore the field, so check `Stream.regions`.
 	Regions *StreamRegions `protobuf:"bytes,45,opt,name=regions,proto3" json:"regions,omitempty"`
 	// Requires feature level 13. If unspecified in `UpdateStream`, the current value is preserved. It can be changed under
 	// the same condition as `regions`. Responses leave the default unspecified.
@@ -1129,7 +1296,7 @@ type StreamSettings struct {
 
 func (x *StreamSettings) Reset() {
 	*x = StreamSettings{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1141,7 +1308,7 @@ func (x *StreamSettings) String() string {
 func (*StreamSettings) ProtoMessage() {}
 
 func (x *StreamSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1154,7 +1321,7 @@ func (x *StreamSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamSettings.ProtoReflect.Descriptor instead.
 func (*StreamSettings) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *StreamSettings) GetPartitions() uint32 {
@@ -1307,7 +1474,7 @@ type LogCompactionStatus struct {
 
 func (x *LogCompactionStatus) Reset() {
 	*x = LogCompactionStatus{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1319,7 +1486,7 @@ func (x *LogCompactionStatus) String() string {
 func (*LogCompactionStatus) ProtoMessage() {}
 
 func (x *LogCompactionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1332,7 +1499,7 @@ func (x *LogCompactionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LogCompactionStatus.ProtoReflect.Descriptor instead.
 func (*LogCompactionStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LogCompactionStatus) GetState() LogCompactionStatus_State {
@@ -1378,7 +1545,7 @@ type TieringStatus struct {
 
 func (x *TieringStatus) Reset() {
 	*x = TieringStatus{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1390,7 +1557,7 @@ func (x *TieringStatus) String() string {
 func (*TieringStatus) ProtoMessage() {}
 
 func (x *TieringStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1403,7 +1570,7 @@ func (x *TieringStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TieringStatus.ProtoReflect.Descriptor instead.
 func (*TieringStatus) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TieringStatus) GetEnabled() bool {
@@ -1451,7 +1618,7 @@ type RegionTier struct {
 
 func (x *RegionTier) Reset() {
 	*x = RegionTier{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1630,7 @@ func (x *RegionTier) String() string {
 func (*RegionTier) ProtoMessage() {}
 
 func (x *RegionTier) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1643,7 @@ func (x *RegionTier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionTier.ProtoReflect.Descriptor instead.
 func (*RegionTier) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RegionTier) GetRegion() string {
@@ -1562,7 +1729,7 @@ type StreamFill struct {
 
 func (x *StreamFill) Reset() {
 	*x = StreamFill{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1574,7 +1741,7 @@ func (x *StreamFill) String() string {
 func (*StreamFill) ProtoMessage() {}
 
 func (x *StreamFill) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1587,7 +1754,7 @@ func (x *StreamFill) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFill.ProtoReflect.Descriptor instead.
 func (*StreamFill) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StreamFill) GetId() uint64 {
@@ -1652,7 +1819,7 @@ type RegionRetention struct {
 
 func (x *RegionRetention) Reset() {
 	*x = RegionRetention{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1664,7 +1831,7 @@ func (x *RegionRetention) String() string {
 func (*RegionRetention) ProtoMessage() {}
 
 func (x *RegionRetention) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1677,7 +1844,7 @@ func (x *RegionRetention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionRetention.ProtoReflect.Descriptor instead.
 func (*RegionRetention) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RegionRetention) GetRetentionMs() uint64 {
@@ -1708,7 +1875,7 @@ type CreateStreamRequest struct {
 
 func (x *CreateStreamRequest) Reset() {
 	*x = CreateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1720,7 +1887,7 @@ func (x *CreateStreamRequest) String() string {
 func (*CreateStreamRequest) ProtoMessage() {}
 
 func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1733,7 +1900,7 @@ func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamRequest.ProtoReflect.Descriptor instead.
 func (*CreateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CreateStreamRequest) GetStream() *StreamRef {
@@ -1771,7 +1938,7 @@ type CreateStreamResponse struct {
 
 func (x *CreateStreamResponse) Reset() {
 	*x = CreateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1783,7 +1950,7 @@ func (x *CreateStreamResponse) String() string {
 func (*CreateStreamResponse) ProtoMessage() {}
 
 func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1796,7 +1963,7 @@ func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamResponse.ProtoReflect.Descriptor instead.
 func (*CreateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateStreamResponse) GetStream() *Stream {
@@ -1832,7 +1999,7 @@ type UnheardNode struct {
 
 func (x *UnheardNode) Reset() {
 	*x = UnheardNode{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1844,7 +2011,7 @@ func (x *UnheardNode) String() string {
 func (*UnheardNode) ProtoMessage() {}
 
 func (x *UnheardNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1857,7 +2024,7 @@ func (x *UnheardNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnheardNode.ProtoReflect.Descriptor instead.
 func (*UnheardNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *UnheardNode) GetId() uint32 {
@@ -1884,7 +2051,7 @@ type GetStreamRequest struct {
 
 func (x *GetStreamRequest) Reset() {
 	*x = GetStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1896,7 +2063,7 @@ func (x *GetStreamRequest) String() string {
 func (*GetStreamRequest) ProtoMessage() {}
 
 func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1909,7 +2076,7 @@ func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamRequest.ProtoReflect.Descriptor instead.
 func (*GetStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetStreamRequest) GetStream() *StreamRef {
@@ -1929,7 +2096,7 @@ type GetStreamResponse struct {
 
 func (x *GetStreamResponse) Reset() {
 	*x = GetStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1941,7 +2108,7 @@ func (x *GetStreamResponse) String() string {
 func (*GetStreamResponse) ProtoMessage() {}
 
 func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1954,7 +2121,7 @@ func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamResponse.ProtoReflect.Descriptor instead.
 func (*GetStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GetStreamResponse) GetStream() *Stream {
@@ -1981,7 +2148,7 @@ type ListStreamsRequest struct {
 
 func (x *ListStreamsRequest) Reset() {
 	*x = ListStreamsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2160,7 @@ func (x *ListStreamsRequest) String() string {
 func (*ListStreamsRequest) ProtoMessage() {}
 
 func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2173,7 @@ func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListStreamsRequest) GetTenant() string {
@@ -2051,7 +2218,7 @@ type ListStreamsResponse struct {
 
 func (x *ListStreamsResponse) Reset() {
 	*x = ListStreamsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2063,7 +2230,7 @@ func (x *ListStreamsResponse) String() string {
 func (*ListStreamsResponse) ProtoMessage() {}
 
 func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2076,7 +2243,7 @@ func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListStreamsResponse) GetStreams() []*Stream {
@@ -2119,7 +2286,7 @@ type UpdateStreamRequest struct {
 
 func (x *UpdateStreamRequest) Reset() {
 	*x = UpdateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2298,7 @@ func (x *UpdateStreamRequest) String() string {
 func (*UpdateStreamRequest) ProtoMessage() {}
 
 func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2311,7 @@ func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamRequest.ProtoReflect.Descriptor instead.
 func (*UpdateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *UpdateStreamRequest) GetStream() *StreamRef {
@@ -2192,7 +2359,7 @@ type UpdateStreamResponse struct {
 
 func (x *UpdateStreamResponse) Reset() {
 	*x = UpdateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2204,7 +2371,7 @@ func (x *UpdateStreamResponse) String() string {
 func (*UpdateStreamResponse) ProtoMessage() {}
 
 func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2217,7 +2384,7 @@ func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamResponse.ProtoReflect.Descriptor instead.
 func (*UpdateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UpdateStreamResponse) GetStream() *Stream {
@@ -2243,7 +2410,7 @@ type DeleteStreamRequest struct {
 
 func (x *DeleteStreamRequest) Reset() {
 	*x = DeleteStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2255,7 +2422,7 @@ func (x *DeleteStreamRequest) String() string {
 func (*DeleteStreamRequest) ProtoMessage() {}
 
 func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2268,7 +2435,7 @@ func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamRequest.ProtoReflect.Descriptor instead.
 func (*DeleteStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DeleteStreamRequest) GetStream() *StreamRef {
@@ -2303,7 +2470,7 @@ type DeleteStreamResponse struct {
 
 func (x *DeleteStreamResponse) Reset() {
 	*x = DeleteStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[25]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2315,7 +2482,7 @@ func (x *DeleteStreamResponse) String() string {
 func (*DeleteStreamResponse) ProtoMessage() {}
 
 func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[25]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2328,7 +2495,7 @@ func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamResponse.ProtoReflect.Descriptor instead.
 func (*DeleteStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteStreamResponse) GetUnheard() []*UnheardNode {
@@ -2351,7 +2518,7 @@ type TrimStreamRequest struct {
 
 func (x *TrimStreamRequest) Reset() {
 	*x = TrimStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[26]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2363,7 +2530,7 @@ func (x *TrimStreamRequest) String() string {
 func (*TrimStreamRequest) ProtoMessage() {}
 
 func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[26]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2376,7 +2543,7 @@ func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamRequest.ProtoReflect.Descriptor instead.
 func (*TrimStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TrimStreamRequest) GetStream() *StreamRef {
@@ -2402,7 +2569,7 @@ type TrimStreamResponse struct {
 
 func (x *TrimStreamResponse) Reset() {
 	*x = TrimStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[27]
+	mi := &file_meridian_v1_streams_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2414,7 +2581,7 @@ func (x *TrimStreamResponse) String() string {
 func (*TrimStreamResponse) ProtoMessage() {}
 
 func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[27]
+	mi := &file_meridian_v1_streams_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2427,7 +2594,7 @@ func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamResponse.ProtoReflect.Descriptor instead.
 func (*TrimStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{28}
 }
 
 // Request message for `ListDeletions`.
@@ -2445,7 +2612,7 @@ type ListDeletionsRequest struct {
 
 func (x *ListDeletionsRequest) Reset() {
 	*x = ListDeletionsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[28]
+	mi := &file_meridian_v1_streams_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2457,7 +2624,7 @@ func (x *ListDeletionsRequest) String() string {
 func (*ListDeletionsRequest) ProtoMessage() {}
 
 func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[28]
+	mi := &file_meridian_v1_streams_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2470,7 +2637,7 @@ func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListDeletionsRequest) GetTenant() string {
@@ -2506,7 +2673,7 @@ type ListDeletionsResponse struct {
 
 func (x *ListDeletionsResponse) Reset() {
 	*x = ListDeletionsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[29]
+	mi := &file_meridian_v1_streams_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2518,7 +2685,7 @@ func (x *ListDeletionsResponse) String() string {
 func (*ListDeletionsResponse) ProtoMessage() {}
 
 func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[29]
+	mi := &file_meridian_v1_streams_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2531,7 +2698,7 @@ func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListDeletionsResponse) GetDeletions() []*Deletion {
@@ -2567,7 +2734,7 @@ type Deletion struct {
 
 func (x *Deletion) Reset() {
 	*x = Deletion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[30]
+	mi := &file_meridian_v1_streams_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2579,7 +2746,7 @@ func (x *Deletion) String() string {
 func (*Deletion) ProtoMessage() {}
 
 func (x *Deletion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[30]
+	mi := &file_meridian_v1_streams_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2592,7 +2759,7 @@ func (x *Deletion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deletion.ProtoReflect.Descriptor instead.
 func (*Deletion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Deletion) GetStream() *Stream {
@@ -2646,7 +2813,7 @@ type StrayEvents struct {
 
 func (x *StrayEvents) Reset() {
 	*x = StrayEvents{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[31]
+	mi := &file_meridian_v1_streams_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2658,7 +2825,7 @@ func (x *StrayEvents) String() string {
 func (*StrayEvents) ProtoMessage() {}
 
 func (x *StrayEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[31]
+	mi := &file_meridian_v1_streams_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2671,7 +2838,7 @@ func (x *StrayEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StrayEvents.ProtoReflect.Descriptor instead.
 func (*StrayEvents) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StrayEvents) GetLane() *Lane {
@@ -2717,7 +2884,7 @@ type SettleDeletionRequest struct {
 
 func (x *SettleDeletionRequest) Reset() {
 	*x = SettleDeletionRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[32]
+	mi := &file_meridian_v1_streams_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2729,7 +2896,7 @@ func (x *SettleDeletionRequest) String() string {
 func (*SettleDeletionRequest) ProtoMessage() {}
 
 func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[32]
+	mi := &file_meridian_v1_streams_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2742,7 +2909,7 @@ func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionRequest.ProtoReflect.Descriptor instead.
 func (*SettleDeletionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *SettleDeletionRequest) GetTenant() string {
@@ -2775,7 +2942,7 @@ type SettleDeletionResponse struct {
 
 func (x *SettleDeletionResponse) Reset() {
 	*x = SettleDeletionResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[33]
+	mi := &file_meridian_v1_streams_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2787,7 +2954,7 @@ func (x *SettleDeletionResponse) String() string {
 func (*SettleDeletionResponse) ProtoMessage() {}
 
 func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[33]
+	mi := &file_meridian_v1_streams_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2800,14 +2967,14 @@ func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionResponse.ProtoReflect.Descriptor instead.
 func (*SettleDeletionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{34}
 }
 
 var File_meridian_v1_streams_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
-	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xcb\x06\n" +
+	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\x84\a\n" +
 	"\x06Stream\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x04name\x18\x02 \x01(\v2\x16.meridian.v1.StreamRefR\x04name\x127\n" +
@@ -2828,8 +2995,27 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x03era\x18\xd2\x01 \x01(\rR\x03era\x123\n" +
 	"\x15past_partition_counts\x18\xd3\x01 \x03(\rR\x13pastPartitionCounts\x12?\n" +
 	"\rrestored_from\x18\xd4\x01 \x01(\v2\x19.meridian.v1.StreamSourceR\frestoredFrom\x12\x1d\n" +
-	"\trestoring\x18\xd5\x01 \x01(\bR\trestoringB\x1e\n" +
-	"\x1c_effective_max_message_bytes\"\x98\x02\n" +
+	"\trestoring\x18\xd5\x01 \x01(\bR\trestoring\x127\n" +
+	"\n" +
+	"shard_move\x18\xa4\x03 \x01(\v2\x17.meridian.v1.StreamMoveR\tshardMoveB\x1e\n" +
+	"\x1c_effective_max_message_bytes\"\x96\x03\n" +
+	"\n" +
+	"StreamMove\x123\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x1d.meridian.v1.StreamMove.StateR\x05state\x12/\n" +
+	"\x06target\x18\x02 \x01(\v2\x17.meridian.v1.ShardRangeR\x06target\x12!\n" +
+	"\fcopied_bytes\x18\x03 \x01(\x04R\vcopiedBytes\x12\x1f\n" +
+	"\vtotal_bytes\x18\x04 \x01(\x04R\n" +
+	"totalBytes\x12\x1f\n" +
+	"\vwaiting_for\x18\x05 \x01(\tR\n" +
+	"waitingFor\x12#\n" +
+	"\rpending_nodes\x18\x06 \x03(\rR\fpendingNodes\x12'\n" +
+	"\x0fjoining_regions\x18\a \x03(\tR\x0ejoiningRegions\"o\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fSTATE_QUEUED\x10\x01\x12\x11\n" +
+	"\rSTATE_COPYING\x10\x02\x12\x13\n" +
+	"\x0fSTATE_SWITCHING\x10\x03\x12\x15\n" +
+	"\x11STATE_CLEANING_UP\x10\x04\"\x98\x02\n" +
 	"\fStreamSource\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12\x1b\n" +
 	"\tstream_id\x18\x02 \x01(\x04R\bstreamId\x124\n" +
@@ -3081,121 +3267,126 @@ func file_meridian_v1_streams_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_streams_proto_rawDescData
 }
 
-var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
+var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_meridian_v1_streams_proto_goTypes = []any{
 	(StreamPriority)(0),            // 0: meridian.v1.StreamPriority
 	(CleanupPolicy)(0),             // 1: meridian.v1.CleanupPolicy
-	(HomeSegment_Kind)(0),          // 2: meridian.v1.HomeSegment.Kind
-	(StreamRegion_State)(0),        // 3: meridian.v1.StreamRegion.State
-	(LogCompactionStatus_State)(0), // 4: meridian.v1.LogCompactionStatus.State
-	(*Stream)(nil),                 // 5: meridian.v1.Stream
-	(*StreamSource)(nil),           // 6: meridian.v1.StreamSource
-	(*OriginMapping)(nil),          // 7: meridian.v1.OriginMapping
-	(*HomeSettings)(nil),           // 8: meridian.v1.HomeSettings
-	(*HomeStatus)(nil),             // 9: meridian.v1.HomeStatus
-	(*HomeSegment)(nil),            // 10: meridian.v1.HomeSegment
-	(*ShardRange)(nil),             // 11: meridian.v1.ShardRange
-	(*StreamRegion)(nil),           // 12: meridian.v1.StreamRegion
-	(*StreamRegions)(nil),          // 13: meridian.v1.StreamRegions
-	(*StreamSettings)(nil),         // 14: meridian.v1.StreamSettings
-	(*LogCompactionStatus)(nil),    // 15: meridian.v1.LogCompactionStatus
-	(*TieringStatus)(nil),          // 16: meridian.v1.TieringStatus
-	(*RegionTier)(nil),             // 17: meridian.v1.RegionTier
-	(*StreamFill)(nil),             // 18: meridian.v1.StreamFill
-	(*RegionRetention)(nil),        // 19: meridian.v1.RegionRetention
-	(*CreateStreamRequest)(nil),    // 20: meridian.v1.CreateStreamRequest
-	(*CreateStreamResponse)(nil),   // 21: meridian.v1.CreateStreamResponse
-	(*UnheardNode)(nil),            // 22: meridian.v1.UnheardNode
-	(*GetStreamRequest)(nil),       // 23: meridian.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),      // 24: meridian.v1.GetStreamResponse
-	(*ListStreamsRequest)(nil),     // 25: meridian.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),    // 26: meridian.v1.ListStreamsResponse
-	(*UpdateStreamRequest)(nil),    // 27: meridian.v1.UpdateStreamRequest
-	(*UpdateStreamResponse)(nil),   // 28: meridian.v1.UpdateStreamResponse
-	(*DeleteStreamRequest)(nil),    // 29: meridian.v1.DeleteStreamRequest
-	(*DeleteStreamResponse)(nil),   // 30: meridian.v1.DeleteStreamResponse
-	(*TrimStreamRequest)(nil),      // 31: meridian.v1.TrimStreamRequest
-	(*TrimStreamResponse)(nil),     // 32: meridian.v1.TrimStreamResponse
-	(*ListDeletionsRequest)(nil),   // 33: meridian.v1.ListDeletionsRequest
-	(*ListDeletionsResponse)(nil),  // 34: meridian.v1.ListDeletionsResponse
-	(*Deletion)(nil),               // 35: meridian.v1.Deletion
-	(*StrayEvents)(nil),            // 36: meridian.v1.StrayEvents
-	(*SettleDeletionRequest)(nil),  // 37: meridian.v1.SettleDeletionRequest
-	(*SettleDeletionResponse)(nil), // 38: meridian.v1.SettleDeletionResponse
-	nil,                            // 39: meridian.v1.StreamSettings.LabelsEntry
-	nil,                            // 40: meridian.v1.StreamSettings.RegionRetentionEntry
-	(*StreamRef)(nil),              // 41: meridian.v1.StreamRef
-	(*Origin)(nil),                 // 42: meridian.v1.Origin
-	(*Lane)(nil),                   // 43: meridian.v1.Lane
+	(StreamMove_State)(0),          // 2: meridian.v1.StreamMove.State
+	(HomeSegment_Kind)(0),          // 3: meridian.v1.HomeSegment.Kind
+	(StreamRegion_State)(0),        // 4: meridian.v1.StreamRegion.State
+	(LogCompactionStatus_State)(0), // 5: meridian.v1.LogCompactionStatus.State
+	(*Stream)(nil),                 // 6: meridian.v1.Stream
+	(*StreamMove)(nil),             // 7: meridian.v1.StreamMove
+	(*StreamSource)(nil),           // 8: meridian.v1.StreamSource
+	(*OriginMapping)(nil),          // 9: meridian.v1.OriginMapping
+	(*HomeSettings)(nil),           // 10: meridian.v1.HomeSettings
+	(*HomeStatus)(nil),             // 11: meridian.v1.HomeStatus
+	(*HomeSegment)(nil),            // 12: meridian.v1.HomeSegment
+	(*ShardRange)(nil),             // 13: meridian.v1.ShardRange
+	(*StreamRegion)(nil),           // 14: meridian.v1.StreamRegion
+	(*StreamRegions)(nil),          // 15: meridian.v1.StreamRegions
+	(*StreamSettings)(nil),         // 16: meridian.v1.StreamSettings
+	(*LogCompactionStatus)(nil),    // 17: meridian.v1.LogCompactionStatus
+	(*TieringStatus)(nil),          // 18: meridian.v1.TieringStatus
+	(*RegionTier)(nil),             // 19: meridian.v1.RegionTier
+	(*StreamFill)(nil),             // 20: meridian.v1.StreamFill
+	(*RegionRetention)(nil),        // 21: meridian.v1.RegionRetention
+	(*CreateStreamRequest)(nil),    // 22: meridian.v1.CreateStreamRequest
+	(*CreateStreamResponse)(nil),   // 23: meridian.v1.CreateStreamResponse
+	(*UnheardNode)(nil),            // 24: meridian.v1.UnheardNode
+	(*GetStreamRequest)(nil),       // 25: meridian.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),      // 26: meridian.v1.GetStreamResponse
+	(*ListStreamsRequest)(nil),     // 27: meridian.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),    // 28: meridian.v1.ListStreamsResponse
+	(*UpdateStreamRequest)(nil),    // 29: meridian.v1.UpdateStreamRequest
+	(*UpdateStreamResponse)(nil),   // 30: meridian.v1.UpdateStreamResponse
+	(*DeleteStreamRequest)(nil),    // 31: meridian.v1.DeleteStreamRequest
+	(*DeleteStreamResponse)(nil),   // 32: meridian.v1.DeleteStreamResponse
+	(*TrimStreamRequest)(nil),      // 33: meridian.v1.TrimStreamRequest
+	(*TrimStreamResponse)(nil),     // 34: meridian.v1.TrimStreamResponse
+	(*ListDeletionsRequest)(nil),   // 35: meridian.v1.ListDeletionsRequest
+	(*ListDeletionsResponse)(nil),  // 36: meridian.v1.ListDeletionsResponse
+	(*Deletion)(nil),               // 37: meridian.v1.Deletion
+	(*StrayEvents)(nil),            // 38: meridian.v1.StrayEvents
+	(*SettleDeletionRequest)(nil),  // 39: meridian.v1.SettleDeletionRequest
+	(*SettleDeletionResponse)(nil), // 40: meridian.v1.SettleDeletionResponse
+	nil,                            // 41: meridian.v1.StreamSettings.LabelsEntry
+	nil,                            // 42: meridian.v1.StreamSettings.RegionRetentionEntry
+	(*StreamRef)(nil),              // 43: meridian.v1.StreamRef
+	(*Origin)(nil),                 // 44: meridian.v1.Origin
+	(*Lane)(nil),                   // 45: meridian.v1.Lane
 }
 var file_meridian_v1_streams_proto_depIdxs = []int32{
-	41, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
-	14, // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
+	43, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
+	16, // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
 	1,  // 2: meridian.v1.Stream.effective_cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	15, // 3: meridian.v1.Stream.compaction:type_name -> meridian.v1.LogCompactionStatus
-	16, // 4: meridian.v1.Stream.tiering:type_name -> meridian.v1.TieringStatus
-	11, // 5: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
-	12, // 6: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
-	9,  // 7: meridian.v1.Stream.home:type_name -> meridian.v1.HomeStatus
-	6,  // 8: meridian.v1.Stream.restored_from:type_name -> meridian.v1.StreamSource
-	7,  // 9: meridian.v1.StreamSource.origins:type_name -> meridian.v1.OriginMapping
-	6,  // 10: meridian.v1.StreamSource.earlier:type_name -> meridian.v1.StreamSource
-	42, // 11: meridian.v1.OriginMapping.source:type_name -> meridian.v1.Origin
-	42, // 12: meridian.v1.OriginMapping.target:type_name -> meridian.v1.Origin
-	10, // 13: meridian.v1.HomeStatus.segments:type_name -> meridian.v1.HomeSegment
-	2,  // 14: meridian.v1.HomeSegment.kind:type_name -> meridian.v1.HomeSegment.Kind
-	3,  // 15: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
-	39, // 16: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
-	40, // 17: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
-	1,  // 18: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	13, // 19: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
-	0,  // 20: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
-	8,  // 21: meridian.v1.StreamSettings.home:type_name -> meridian.v1.HomeSettings
-	4,  // 22: meridian.v1.LogCompactionStatus.state:type_name -> meridian.v1.LogCompactionStatus.State
-	17, // 23: meridian.v1.TieringStatus.regions:type_name -> meridian.v1.RegionTier
-	18, // 24: meridian.v1.RegionTier.fill:type_name -> meridian.v1.StreamFill
-	41, // 25: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	14, // 26: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	5,  // 27: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
-	22, // 28: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	41, // 29: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	5,  // 30: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
-	5,  // 31: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
-	41, // 32: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	14, // 33: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	5,  // 34: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
-	41, // 35: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	22, // 36: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	41, // 37: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	35, // 38: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
-	5,  // 39: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
-	22, // 40: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
-	36, // 41: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
-	43, // 42: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
-	36, // 43: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
-	19, // 44: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
-	20, // 45: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
-	23, // 46: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
-	25, // 47: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
-	27, // 48: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
-	29, // 49: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
-	31, // 50: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
-	33, // 51: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
-	37, // 52: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
-	21, // 53: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
-	24, // 54: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
-	26, // 55: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
-	28, // 56: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
-	30, // 57: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
-	32, // 58: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
-	34, // 59: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
-	38, // 60: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
-	53, // [53:61] is the sub-list for method output_type
-	45, // [45:53] is the sub-list for method input_type
-	45, // [45:45] is the sub-list for extension type_name
-	45, // [45:45] is the sub-list for extension extendee
-	0,  // [0:45] is the sub-list for field type_name
+	17, // 3: meridian.v1.Stream.compaction:type_name -> meridian.v1.LogCompactionStatus
+	18, // 4: meridian.v1.Stream.tiering:type_name -> meridian.v1.TieringStatus
+	13, // 5: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
+	14, // 6: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
+	11, // 7: meridian.v1.Stream.home:type_name -> meridian.v1.HomeStatus
+	8,  // 8: meridian.v1.Stream.restored_from:type_name -> meridian.v1.StreamSource
+	7,  // 9: meridian.v1.Stream.shard_move:type_name -> meridian.v1.StreamMove
+	2,  // 10: meridian.v1.StreamMove.state:type_name -> meridian.v1.StreamMove.State
+	13, // 11: meridian.v1.StreamMove.target:type_name -> meridian.v1.ShardRange
+	9,  // 12: meridian.v1.StreamSource.origins:type_name -> meridian.v1.OriginMapping
+	8,  // 13: meridian.v1.StreamSource.earlier:type_name -> meridian.v1.StreamSource
+	44, // 14: meridian.v1.OriginMapping.source:type_name -> meridian.v1.Origin
+	44, // 15: meridian.v1.OriginMapping.target:type_name -> meridian.v1.Origin
+	12, // 16: meridian.v1.HomeStatus.segments:type_name -> meridian.v1.HomeSegment
+	3,  // 17: meridian.v1.HomeSegment.kind:type_name -> meridian.v1.HomeSegment.Kind
+	4,  // 18: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
+	41, // 19: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
+	42, // 20: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
+	1,  // 21: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	15, // 22: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
+	0,  // 23: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
+	10, // 24: meridian.v1.StreamSettings.home:type_name -> meridian.v1.HomeSettings
+	5,  // 25: meridian.v1.LogCompactionStatus.state:type_name -> meridian.v1.LogCompactionStatus.State
+	19, // 26: meridian.v1.TieringStatus.regions:type_name -> meridian.v1.RegionTier
+	20, // 27: meridian.v1.RegionTier.fill:type_name -> meridian.v1.StreamFill
+	43, // 28: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	16, // 29: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	6,  // 30: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
+	24, // 31: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	43, // 32: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	6,  // 33: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
+	6,  // 34: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
+	43, // 35: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	16, // 36: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	6,  // 37: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
+	43, // 38: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	24, // 39: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	43, // 40: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	37, // 41: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
+	6,  // 42: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
+	24, // 43: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
+	38, // 44: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
+	45, // 45: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
+	38, // 46: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
+	21, // 47: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
+	22, // 48: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
+	25, // 49: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
+	27, // 50: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
+	29, // 51: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
+	31, // 52: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
+	33, // 53: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
+	35, // 54: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
+	39, // 55: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
+	23, // 56: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
+	26, // 57: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
+	28, // 58: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
+	30, // 59: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
+	32, // 60: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
+	34, // 61: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
+	36, // 62: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
+	40, // 63: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
+	56, // [56:64] is the sub-list for method output_type
+	48, // [48:56] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_streams_proto_init() }
@@ -3205,17 +3396,17 @@ func file_meridian_v1_streams_proto_init() {
 	}
 	file_meridian_v1_common_proto_init()
 	file_meridian_v1_streams_proto_msgTypes[0].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[9].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[12].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[10].OneofWrappers = []any{}
 	file_meridian_v1_streams_proto_msgTypes[13].OneofWrappers = []any{}
 	file_meridian_v1_streams_proto_msgTypes[14].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_streams_proto_rawDesc), len(file_meridian_v1_streams_proto_rawDesc)),
-			NumEnums:      5,
-			NumMessages:   36,
+			NumEnums:      6,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

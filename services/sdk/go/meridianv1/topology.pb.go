@@ -23,16 +23,17 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Which regions write a stream, and whether they share one order. See `HomeSettings`.
+// The kind of a stream, which determines where new events are stored and how they are ordered. Clients can publish to
+// any kind in any of its regions. See also `HomeSettings`.
 type StreamKind int32
 
 const (
 	StreamKind_STREAM_KIND_UNSPECIFIED StreamKind = 0
-	// Every region writes, and orders only its own events.
+	// Each region stores the events that are published in it. Events from different regions have no common order.
 	StreamKind_STREAM_KIND_ORDINARY StreamKind = 1
-	// One region writes.
+	// All events are forwarded to the home region, which stores them in one order per partition.
 	StreamKind_STREAM_KIND_HOME StreamKind = 2
-	// Every region writes, and a majority decides one order.
+	// Each region stores the events that are published in it. A majority of the regions agrees on one order per partition.
 	StreamKind_STREAM_KIND_ORDERED StreamKind = 3
 )
 
@@ -132,7 +133,7 @@ func (x LeftBehind_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use LeftBehind_Kind.Descriptor instead.
 func (LeftBehind_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{23, 0}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{25, 0}
 }
 
 // Request message for `AddRegion`.
@@ -1521,6 +1522,123 @@ func (x *ConvertStreamResponse) GetChanged() bool {
 	return false
 }
 
+// Request message for `MoveStream`.
+type MoveStreamRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Number of shards to spread the stream over. 0 selects the shards that a new stream with its settings would get.
+	Shards uint32 `protobuf:"varint,2,opt,name=shards,proto3" json:"shards,omitempty"`
+	// Cancels the move in progress, which also restores the earlier regions and priority.
+	Cancel        bool `protobuf:"varint,3,opt,name=cancel,proto3" json:"cancel,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MoveStreamRequest) Reset() {
+	*x = MoveStreamRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveStreamRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveStreamRequest) ProtoMessage() {}
+
+func (x *MoveStreamRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveStreamRequest.ProtoReflect.Descriptor instead.
+func (*MoveStreamRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *MoveStreamRequest) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *MoveStreamRequest) GetShards() uint32 {
+	if x != nil {
+		return x.Shards
+	}
+	return 0
+}
+
+func (x *MoveStreamRequest) GetCancel() bool {
+	if x != nil {
+		return x.Cancel
+	}
+	return false
+}
+
+// Response message for `MoveStream`.
+type MoveStreamResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *Stream                `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// False if the stream already had such shards or was moving to them, or if there was no move left to cancel.
+	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MoveStreamResponse) Reset() {
+	*x = MoveStreamResponse{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveStreamResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveStreamResponse) ProtoMessage() {}
+
+func (x *MoveStreamResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveStreamResponse.ProtoReflect.Descriptor instead.
+func (*MoveStreamResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *MoveStreamResponse) GetStream() *Stream {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *MoveStreamResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
 // Request message for `FailOverRegion`.
 type FailOverRegionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1538,7 +1656,7 @@ type FailOverRegionRequest struct {
 
 func (x *FailOverRegionRequest) Reset() {
 	*x = FailOverRegionRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	mi := &file_meridian_v1_topology_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1550,7 +1668,7 @@ func (x *FailOverRegionRequest) String() string {
 func (*FailOverRegionRequest) ProtoMessage() {}
 
 func (x *FailOverRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[21]
+	mi := &file_meridian_v1_topology_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1563,7 +1681,7 @@ func (x *FailOverRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailOverRegionRequest.ProtoReflect.Descriptor instead.
 func (*FailOverRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FailOverRegionRequest) GetFrom() string {
@@ -1632,7 +1750,7 @@ type FailOverRegionResponse struct {
 
 func (x *FailOverRegionResponse) Reset() {
 	*x = FailOverRegionResponse{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	mi := &file_meridian_v1_topology_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1644,7 +1762,7 @@ func (x *FailOverRegionResponse) String() string {
 func (*FailOverRegionResponse) ProtoMessage() {}
 
 func (x *FailOverRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[22]
+	mi := &file_meridian_v1_topology_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1657,7 +1775,7 @@ func (x *FailOverRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailOverRegionResponse.ProtoReflect.Descriptor instead.
 func (*FailOverRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FailOverRegionResponse) GetForced() bool {
@@ -1773,7 +1891,7 @@ type LeftBehind struct {
 
 func (x *LeftBehind) Reset() {
 	*x = LeftBehind{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[23]
+	mi := &file_meridian_v1_topology_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1785,7 +1903,7 @@ func (x *LeftBehind) String() string {
 func (*LeftBehind) ProtoMessage() {}
 
 func (x *LeftBehind) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[23]
+	mi := &file_meridian_v1_topology_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1798,7 +1916,7 @@ func (x *LeftBehind) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeftBehind.ProtoReflect.Descriptor instead.
 func (*LeftBehind) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *LeftBehind) GetKind() LeftBehind_Kind {
@@ -1842,7 +1960,7 @@ type FailBackRegionRequest struct {
 
 func (x *FailBackRegionRequest) Reset() {
 	*x = FailBackRegionRequest{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[24]
+	mi := &file_meridian_v1_topology_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1854,7 +1972,7 @@ func (x *FailBackRegionRequest) String() string {
 func (*FailBackRegionRequest) ProtoMessage() {}
 
 func (x *FailBackRegionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[24]
+	mi := &file_meridian_v1_topology_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1867,7 +1985,7 @@ func (x *FailBackRegionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailBackRegionRequest.ProtoReflect.Descriptor instead.
 func (*FailBackRegionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FailBackRegionRequest) GetRegion() string {
@@ -1897,7 +2015,7 @@ type FailBackRegionResponse struct {
 
 func (x *FailBackRegionResponse) Reset() {
 	*x = FailBackRegionResponse{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[25]
+	mi := &file_meridian_v1_topology_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +2027,7 @@ func (x *FailBackRegionResponse) String() string {
 func (*FailBackRegionResponse) ProtoMessage() {}
 
 func (x *FailBackRegionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[25]
+	mi := &file_meridian_v1_topology_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +2040,7 @@ func (x *FailBackRegionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailBackRegionResponse.ProtoReflect.Descriptor instead.
 func (*FailBackRegionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FailBackRegionResponse) GetTransfers() []*RegionTransfer {
@@ -1952,7 +2070,7 @@ type RegionTransfer struct {
 
 func (x *RegionTransfer) Reset() {
 	*x = RegionTransfer{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[26]
+	mi := &file_meridian_v1_topology_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2082,7 @@ func (x *RegionTransfer) String() string {
 func (*RegionTransfer) ProtoMessage() {}
 
 func (x *RegionTransfer) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[26]
+	mi := &file_meridian_v1_topology_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2095,7 @@ func (x *RegionTransfer) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionTransfer.ProtoReflect.Descriptor instead.
 func (*RegionTransfer) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RegionTransfer) GetFrom() string {
@@ -2013,7 +2131,7 @@ type HomeMove struct {
 
 func (x *HomeMove) Reset() {
 	*x = HomeMove{}
-	mi := &file_meridian_v1_topology_proto_msgTypes[27]
+	mi := &file_meridian_v1_topology_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2025,7 +2143,7 @@ func (x *HomeMove) String() string {
 func (*HomeMove) ProtoMessage() {}
 
 func (x *HomeMove) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_topology_proto_msgTypes[27]
+	mi := &file_meridian_v1_topology_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2038,7 +2156,7 @@ func (x *HomeMove) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeMove.ProtoReflect.Descriptor instead.
 func (*HomeMove) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *HomeMove) GetStream() *StreamRef {
@@ -2179,6 +2297,13 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x04home\x18\x03 \x01(\tR\x04home\"^\n" +
 	"\x15ConvertStreamResponse\x12+\n" +
 	"\x06stream\x18\x01 \x01(\v2\x13.meridian.v1.StreamR\x06stream\x12\x18\n" +
+	"\achanged\x18\x02 \x01(\bR\achanged\"s\n" +
+	"\x11MoveStreamRequest\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x16\n" +
+	"\x06shards\x18\x02 \x01(\rR\x06shards\x12\x16\n" +
+	"\x06cancel\x18\x03 \x01(\bR\x06cancel\"[\n" +
+	"\x12MoveStreamResponse\x12+\n" +
+	"\x06stream\x18\x01 \x01(\v2\x13.meridian.v1.StreamR\x06stream\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\bR\achanged\"j\n" +
 	"\x15FailOverRegionRequest\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
@@ -2237,7 +2362,7 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x17STREAM_KIND_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14STREAM_KIND_ORDINARY\x10\x01\x12\x14\n" +
 	"\x10STREAM_KIND_HOME\x10\x02\x12\x17\n" +
-	"\x13STREAM_KIND_ORDERED\x10\x032\xf0\f\n" +
+	"\x13STREAM_KIND_ORDERED\x10\x032\x9c\x0e\n" +
 	"\x0fTopologyService\x12\xaa\x01\n" +
 	"\tAddRegion\x12\x1d.meridian.v1.AddRegionRequest\x1a\x1e.meridian.v1.AddRegionResponse\"^ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$D\n" +
 	"\rregion {name}\x12\bfounders\x1a\x06shards\x1a\x0fhistory_from_ms\x1a\awitness\x1a\areplace\x12\x9b\x01\n" +
@@ -2249,7 +2374,10 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\bMoveHome\x12\x1c.meridian.v1.MoveHomeRequest\x1a\x1d.meridian.v1.MoveHomeResponse\"mڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$M\n" +
 	"\x1f{stream.tenant}/{stream.stream}\x1a\x06region\x1a\x05force\x1a\x12automatic_failover*\achanged\x12\xae\x01\n" +
 	"\rConvertStream\x12!.meridian.v1.ConvertStreamRequest\x1a\".meridian.v1.ConvertStreamResponse\"Vڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$6\n" +
-	"\x1f{stream.tenant}/{stream.stream}\x12\x04kind\x1a\x04home*\achanged\x12\xa1\x01\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x12\x04kind\x1a\x04home*\achanged\x12\xa9\x01\n" +
+	"\n" +
+	"MoveStream\x12\x1e.meridian.v1.MoveStreamRequest\x1a\x1f.meridian.v1.MoveStreamResponse\"Zڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$:\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x1a\x06shards\x1a\x06cancel*\achanged\x12\xa1\x01\n" +
 	"\x0eFailOverRegion\x12\".meridian.v1.FailOverRegionRequest\x1a#.meridian.v1.FailOverRegionResponse\"Fڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$,\n" +
 	"\rregion {from}\x12\x02to\x1a\x05force\x1a\adry_run*\achanged\x12\x98\x01\n" +
 	"\x0eFailBackRegion\x12\".meridian.v1.FailBackRegionRequest\x1a#.meridian.v1.FailBackRegionResponse\"=ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$#\n" +
@@ -2272,7 +2400,7 @@ func file_meridian_v1_topology_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_topology_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_meridian_v1_topology_proto_goTypes = []any{
 	(StreamKind)(0),                     // 0: meridian.v1.StreamKind
 	(LeftBehind_Kind)(0),                // 1: meridian.v1.LeftBehind.Kind
@@ -2297,78 +2425,84 @@ var file_meridian_v1_topology_proto_goTypes = []any{
 	(*MoveHomeResponse)(nil),            // 20: meridian.v1.MoveHomeResponse
 	(*ConvertStreamRequest)(nil),        // 21: meridian.v1.ConvertStreamRequest
 	(*ConvertStreamResponse)(nil),       // 22: meridian.v1.ConvertStreamResponse
-	(*FailOverRegionRequest)(nil),       // 23: meridian.v1.FailOverRegionRequest
-	(*FailOverRegionResponse)(nil),      // 24: meridian.v1.FailOverRegionResponse
-	(*LeftBehind)(nil),                  // 25: meridian.v1.LeftBehind
-	(*FailBackRegionRequest)(nil),       // 26: meridian.v1.FailBackRegionRequest
-	(*FailBackRegionResponse)(nil),      // 27: meridian.v1.FailBackRegionResponse
-	(*RegionTransfer)(nil),              // 28: meridian.v1.RegionTransfer
-	(*HomeMove)(nil),                    // 29: meridian.v1.HomeMove
-	(*Region)(nil),                      // 30: meridian.v1.Region
-	(*Consequence)(nil),                 // 31: meridian.v1.Consequence
-	(*Backlog)(nil),                     // 32: meridian.v1.Backlog
-	(*Lane)(nil),                        // 33: meridian.v1.Lane
-	(*StreamRef)(nil),                   // 34: meridian.v1.StreamRef
-	(*Origin)(nil),                      // 35: meridian.v1.Origin
-	(*Batch)(nil),                       // 36: meridian.v1.Batch
-	(*Stream)(nil),                      // 37: meridian.v1.Stream
+	(*MoveStreamRequest)(nil),           // 23: meridian.v1.MoveStreamRequest
+	(*MoveStreamResponse)(nil),          // 24: meridian.v1.MoveStreamResponse
+	(*FailOverRegionRequest)(nil),       // 25: meridian.v1.FailOverRegionRequest
+	(*FailOverRegionResponse)(nil),      // 26: meridian.v1.FailOverRegionResponse
+	(*LeftBehind)(nil),                  // 27: meridian.v1.LeftBehind
+	(*FailBackRegionRequest)(nil),       // 28: meridian.v1.FailBackRegionRequest
+	(*FailBackRegionResponse)(nil),      // 29: meridian.v1.FailBackRegionResponse
+	(*RegionTransfer)(nil),              // 30: meridian.v1.RegionTransfer
+	(*HomeMove)(nil),                    // 31: meridian.v1.HomeMove
+	(*Region)(nil),                      // 32: meridian.v1.Region
+	(*Consequence)(nil),                 // 33: meridian.v1.Consequence
+	(*Backlog)(nil),                     // 34: meridian.v1.Backlog
+	(*Lane)(nil),                        // 35: meridian.v1.Lane
+	(*StreamRef)(nil),                   // 36: meridian.v1.StreamRef
+	(*Origin)(nil),                      // 37: meridian.v1.Origin
+	(*Batch)(nil),                       // 38: meridian.v1.Batch
+	(*Stream)(nil),                      // 39: meridian.v1.Stream
 }
 var file_meridian_v1_topology_proto_depIdxs = []int32{
-	30, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
-	30, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
+	32, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
+	32, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
 	9,  // 2: meridian.v1.RegionRemoval.losses:type_name -> meridian.v1.RemovalLosses
 	10, // 3: meridian.v1.RemovalLosses.lanes:type_name -> meridian.v1.LaneLoss
-	31, // 4: meridian.v1.RemovalLosses.consequences:type_name -> meridian.v1.Consequence
+	33, // 4: meridian.v1.RemovalLosses.consequences:type_name -> meridian.v1.Consequence
 	13, // 5: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
-	30, // 6: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
-	32, // 7: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
-	33, // 8: meridian.v1.ExcludedCommitPart.lane:type_name -> meridian.v1.Lane
-	34, // 9: meridian.v1.ListExcludedCommitsRequest.stream:type_name -> meridian.v1.StreamRef
+	32, // 6: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
+	34, // 7: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
+	35, // 8: meridian.v1.ExcludedCommitPart.lane:type_name -> meridian.v1.Lane
+	36, // 9: meridian.v1.ListExcludedCommitsRequest.stream:type_name -> meridian.v1.StreamRef
 	14, // 10: meridian.v1.ListExcludedCommitsResponse.parts:type_name -> meridian.v1.ExcludedCommitPart
-	35, // 11: meridian.v1.ListExcludedCommitsResponse.incomplete_origins:type_name -> meridian.v1.Origin
-	34, // 12: meridian.v1.ReadExcludedCommitRequest.stream:type_name -> meridian.v1.StreamRef
+	37, // 11: meridian.v1.ListExcludedCommitsResponse.incomplete_origins:type_name -> meridian.v1.Origin
+	36, // 12: meridian.v1.ReadExcludedCommitRequest.stream:type_name -> meridian.v1.StreamRef
 	14, // 13: meridian.v1.ReadExcludedCommitRequest.part:type_name -> meridian.v1.ExcludedCommitPart
-	36, // 14: meridian.v1.ReadExcludedCommitResponse.batches:type_name -> meridian.v1.Batch
-	34, // 15: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
-	37, // 16: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
-	34, // 17: meridian.v1.ConvertStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	38, // 14: meridian.v1.ReadExcludedCommitResponse.batches:type_name -> meridian.v1.Batch
+	36, // 15: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
+	39, // 16: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
+	36, // 17: meridian.v1.ConvertStreamRequest.stream:type_name -> meridian.v1.StreamRef
 	0,  // 18: meridian.v1.ConvertStreamRequest.kind:type_name -> meridian.v1.StreamKind
-	37, // 19: meridian.v1.ConvertStreamResponse.stream:type_name -> meridian.v1.Stream
-	29, // 20: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
-	29, // 21: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
-	25, // 22: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
-	29, // 23: meridian.v1.FailOverRegionResponse.tenant_moves:type_name -> meridian.v1.HomeMove
-	1,  // 24: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
-	28, // 25: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
-	24, // 26: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
-	34, // 27: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
-	2,  // 28: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
-	4,  // 29: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
-	6,  // 30: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
-	7,  // 31: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
-	19, // 32: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
-	21, // 33: meridian.v1.TopologyService.ConvertStream:input_type -> meridian.v1.ConvertStreamRequest
-	23, // 34: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
-	26, // 35: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
-	15, // 36: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
-	17, // 37: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
-	11, // 38: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
-	3,  // 39: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
-	5,  // 40: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
-	8,  // 41: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
-	8,  // 42: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
-	20, // 43: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
-	22, // 44: meridian.v1.TopologyService.ConvertStream:output_type -> meridian.v1.ConvertStreamResponse
-	24, // 45: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
-	27, // 46: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
-	16, // 47: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
-	18, // 48: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
-	12, // 49: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
-	39, // [39:50] is the sub-list for method output_type
-	28, // [28:39] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	39, // 19: meridian.v1.ConvertStreamResponse.stream:type_name -> meridian.v1.Stream
+	36, // 20: meridian.v1.MoveStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	39, // 21: meridian.v1.MoveStreamResponse.stream:type_name -> meridian.v1.Stream
+	31, // 22: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
+	31, // 23: meridian.v1.FailOverRegionResponse.group_moves:type_name -> meridian.v1.HomeMove
+	27, // 24: meridian.v1.FailOverRegionResponse.left_behind:type_name -> meridian.v1.LeftBehind
+	31, // 25: meridian.v1.FailOverRegionResponse.tenant_moves:type_name -> meridian.v1.HomeMove
+	1,  // 26: meridian.v1.LeftBehind.kind:type_name -> meridian.v1.LeftBehind.Kind
+	30, // 27: meridian.v1.FailBackRegionResponse.transfers:type_name -> meridian.v1.RegionTransfer
+	26, // 28: meridian.v1.RegionTransfer.result:type_name -> meridian.v1.FailOverRegionResponse
+	36, // 29: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
+	2,  // 30: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
+	4,  // 31: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
+	6,  // 32: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
+	7,  // 33: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
+	19, // 34: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
+	21, // 35: meridian.v1.TopologyService.ConvertStream:input_type -> meridian.v1.ConvertStreamRequest
+	23, // 36: meridian.v1.TopologyService.MoveStream:input_type -> meridian.v1.MoveStreamRequest
+	25, // 37: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
+	28, // 38: meridian.v1.TopologyService.FailBackRegion:input_type -> meridian.v1.FailBackRegionRequest
+	15, // 39: meridian.v1.TopologyService.ListExcludedCommits:input_type -> meridian.v1.ListExcludedCommitsRequest
+	17, // 40: meridian.v1.TopologyService.ReadExcludedCommit:input_type -> meridian.v1.ReadExcludedCommitRequest
+	11, // 41: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
+	3,  // 42: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
+	5,  // 43: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
+	8,  // 44: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
+	8,  // 45: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
+	20, // 46: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
+	22, // 47: meridian.v1.TopologyService.ConvertStream:output_type -> meridian.v1.ConvertStreamResponse
+	24, // 48: meridian.v1.TopologyService.MoveStream:output_type -> meridian.v1.MoveStreamResponse
+	26, // 49: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
+	29, // 50: meridian.v1.TopologyService.FailBackRegion:output_type -> meridian.v1.FailBackRegionResponse
+	16, // 51: meridian.v1.TopologyService.ListExcludedCommits:output_type -> meridian.v1.ListExcludedCommitsResponse
+	18, // 52: meridian.v1.TopologyService.ReadExcludedCommit:output_type -> meridian.v1.ReadExcludedCommitResponse
+	12, // 53: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
+	42, // [42:54] is the sub-list for method output_type
+	30, // [30:42] is the sub-list for method input_type
+	30, // [30:30] is the sub-list for extension type_name
+	30, // [30:30] is the sub-list for extension extendee
+	0,  // [0:30] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }
@@ -2390,7 +2524,7 @@ func file_meridian_v1_topology_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_topology_proto_rawDesc), len(file_meridian_v1_topology_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   28,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

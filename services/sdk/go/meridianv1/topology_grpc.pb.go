@@ -27,6 +27,7 @@ const (
 	TopologyService_GetRegionRemoval_FullMethodName    = "/meridian.v1.TopologyService/GetRegionRemoval"
 	TopologyService_MoveHome_FullMethodName            = "/meridian.v1.TopologyService/MoveHome"
 	TopologyService_ConvertStream_FullMethodName       = "/meridian.v1.TopologyService/ConvertStream"
+	TopologyService_MoveStream_FullMethodName          = "/meridian.v1.TopologyService/MoveStream"
 	TopologyService_FailOverRegion_FullMethodName      = "/meridian.v1.TopologyService/FailOverRegion"
 	TopologyService_FailBackRegion_FullMethodName      = "/meridian.v1.TopologyService/FailBackRegion"
 	TopologyService_ListExcludedCommits_FullMethodName = "/meridian.v1.TopologyService/ListExcludedCommits"
@@ -79,6 +80,12 @@ type TopologyServiceClient interface {
 	// region of the stream is unreachable, or if a move or another conversion is in progress; and with DEADLINE_EXCEEDED
 	// if the conversion could not finish.
 	ConvertStream(ctx context.Context, in *ConvertStreamRequest, opts ...grpc.CallOption) (*ConvertStreamResponse, error)
+	// Starts moving a live stream to other shards, or cancels its move, and returns. Offsets, cursors and groups stay valid.
+	// `Stream.shard_move` shows the state. `UpdateStream` also starts a move if new regions or a new priority need one.
+	// Idempotent. Requires feature level 14. Not implemented before release 0.4.0.
+	//
+	// Fails with CATALOG_REFUSED if another move is in progress, or if the tenant's regions require the move to cancel.
+	MoveStream(ctx context.Context, in *MoveStreamRequest, opts ...grpc.CallOption) (*MoveStreamResponse, error)
 	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
 	// reachable, and forced if it is not. Then moves the global consumer groups and queues that are active in that region.
 	// A stream or group that cannot be moved is reported, and does not stop other tenants. The groups of a stream whose
@@ -165,6 +172,16 @@ func (c *topologyServiceClient) ConvertStream(ctx context.Context, in *ConvertSt
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ConvertStreamResponse)
 	err := c.cc.Invoke(ctx, TopologyService_ConvertStream_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *topologyServiceClient) MoveStream(ctx context.Context, in *MoveStreamRequest, opts ...grpc.CallOption) (*MoveStreamResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MoveStreamResponse)
+	err := c.cc.Invoke(ctx, TopologyService_MoveStream_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -266,6 +283,12 @@ type TopologyServiceServer interface {
 	// region of the stream is unreachable, or if a move or another conversion is in progress; and with DEADLINE_EXCEEDED
 	// if the conversion could not finish.
 	ConvertStream(context.Context, *ConvertStreamRequest) (*ConvertStreamResponse, error)
+	// Starts moving a live stream to other shards, or cancels its move, and returns. Offsets, cursors and groups stay valid.
+	// `Stream.shard_move` shows the state. `UpdateStream` also starts a move if new regions or a new priority need one.
+	// Idempotent. Requires feature level 14. Not implemented before release 0.4.0.
+	//
+	// Fails with CATALOG_REFUSED if another move is in progress, or if the tenant's regions require the move to cancel.
+	MoveStream(context.Context, *MoveStreamRequest) (*MoveStreamResponse, error)
 	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
 	// reachable, and forced if it is not. Then moves the global consumer groups and queues that are active in that region.
 	// A stream or group that cannot be moved is reported, and does not stop other tenants. The groups of a stream whose
@@ -315,6 +338,9 @@ func (UnimplementedTopologyServiceServer) MoveHome(context.Context, *MoveHomeReq
 }
 func (UnimplementedTopologyServiceServer) ConvertStream(context.Context, *ConvertStreamRequest) (*ConvertStreamResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ConvertStream not implemented")
+}
+func (UnimplementedTopologyServiceServer) MoveStream(context.Context, *MoveStreamRequest) (*MoveStreamResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method MoveStream not implemented")
 }
 func (UnimplementedTopologyServiceServer) FailOverRegion(context.Context, *FailOverRegionRequest) (*FailOverRegionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method FailOverRegion not implemented")
@@ -460,6 +486,24 @@ func _TopologyService_ConvertStream_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _TopologyService_MoveStream_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MoveStreamRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServiceServer).MoveStream(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopologyService_MoveStream_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServiceServer).MoveStream(ctx, req.(*MoveStreamRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _TopologyService_FailOverRegion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(FailOverRegionRequest)
 	if err := dec(in); err != nil {
@@ -580,6 +624,10 @@ var TopologyService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ConvertStream",
 			Handler:    _TopologyService_ConvertStream_Handler,
+		},
+		{
+			MethodName: "MoveStream",
+			Handler:    _TopologyService_MoveStream_Handler,
 		},
 		{
 			MethodName: "FailOverRegion",

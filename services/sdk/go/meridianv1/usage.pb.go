@@ -504,7 +504,11 @@ type LaneReading struct {
 	// Total bytes that this region has copied from other regions to fill the lane's gaps.
 	FilledBytes uint64 `protobuf:"varint,11,opt,name=filled_bytes,json=filledBytes,proto3" json:"filled_bytes,omitempty"`
 	// Version of the stream's tiered storage in this region, which orders readings with the same `seq`. 0 if it has none.
-	TierVersion   uint64 `protobuf:"varint,12,opt,name=tier_version,json=tierVersion,proto3" json:"tier_version,omitempty"`
+	TierVersion uint64 `protobuf:"varint,12,opt,name=tier_version,json=tierVersion,proto3" json:"tier_version,omitempty"`
+	// The copy of the stream that was read. It rises when the stream moves to other shards, whose `seq` may be lower.
+	Generation uint32 `protobuf:"varint,13,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The lane's origin, if a move has put the lane in a shard of another origin.
+	Origin        *Origin `protobuf:"bytes,14,opt,name=origin,proto3" json:"origin,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -623,6 +627,20 @@ func (x *LaneReading) GetTierVersion() uint64 {
 	return 0
 }
 
+func (x *LaneReading) GetGeneration() uint32 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *LaneReading) GetOrigin() *Origin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
 // Stream creations and deletions, derived from the billing facts. They determine the period for which each stream
 // exists in this region.
 type StreamLives struct {
@@ -694,7 +712,9 @@ type StreamLife struct {
 	Stream uint64                 `protobuf:"varint,2,opt,name=stream,proto3" json:"stream,omitempty"`
 	AtMs   uint64                 `protobuf:"varint,3,opt,name=at_ms,json=atMs,proto3" json:"at_ms,omitempty"`
 	// True for a deletion, false for a creation.
-	Deleted       bool `protobuf:"varint,4,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	Deleted bool `protobuf:"varint,4,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// How often the stream has returned to a region that it had left. Each return is another creation there.
+	Returns       uint32 `protobuf:"varint,5,opt,name=returns,proto3" json:"returns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -755,6 +775,13 @@ func (x *StreamLife) GetDeleted() bool {
 		return x.Deleted
 	}
 	return false
+}
+
+func (x *StreamLife) GetReturns() uint32 {
+	if x != nil {
+		return x.Returns
+	}
+	return 0
 }
 
 // A region's watermark. Sealed windows never change, and usage that is reported for them later becomes an adjustment.
@@ -1410,7 +1437,7 @@ const file_meridian_v1_usage_proto_rawDesc = "" +
 	"\x05at_ms\x18\x06 \x01(\x04R\x04atMs\x12\x1d\n" +
 	"\n" +
 	"through_ms\x18\a \x01(\x04R\tthroughMs\x12.\n" +
-	"\x05lanes\x18\b \x03(\v2\x18.meridian.v1.LaneReadingR\x05lanes\"\xf1\x02\n" +
+	"\x05lanes\x18\b \x03(\v2\x18.meridian.v1.LaneReadingR\x05lanes\"\xbe\x03\n" +
 	"\vLaneReading\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\rR\x06tenant\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x1c\n" +
@@ -1425,18 +1452,23 @@ const file_meridian_v1_usage_proto_rawDesc = "" +
 	"\ftiered_bytes\x18\n" +
 	" \x01(\x04R\vtieredBytes\x12!\n" +
 	"\ffilled_bytes\x18\v \x01(\x04R\vfilledBytes\x12!\n" +
-	"\ftier_version\x18\f \x01(\x04R\vtierVersion\"~\n" +
+	"\ftier_version\x18\f \x01(\x04R\vtierVersion\x12\x1e\n" +
+	"\n" +
+	"generation\x18\r \x01(\rR\n" +
+	"generation\x12+\n" +
+	"\x06origin\x18\x0e \x01(\v2\x13.meridian.v1.OriginR\x06origin\"~\n" +
 	"\vStreamLives\x12\x1d\n" +
 	"\n" +
 	"after_fact\x18\x01 \x01(\x04R\tafterFact\x12!\n" +
 	"\fthrough_fact\x18\x02 \x01(\x04R\vthroughFact\x12-\n" +
-	"\x05lives\x18\x03 \x03(\v2\x17.meridian.v1.StreamLifeR\x05lives\"k\n" +
+	"\x05lives\x18\x03 \x03(\v2\x17.meridian.v1.StreamLifeR\x05lives\"\x85\x01\n" +
 	"\n" +
 	"StreamLife\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\rR\x06tenant\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\x04R\x06stream\x12\x13\n" +
 	"\x05at_ms\x18\x03 \x01(\x04R\x04atMs\x12\x18\n" +
-	"\adeleted\x18\x04 \x01(\bR\adeleted\"\xc0\x01\n" +
+	"\adeleted\x18\x04 \x01(\bR\adeleted\x12\x18\n" +
+	"\areturns\x18\x05 \x01(\rR\areturns\"\xc0\x01\n" +
 	"\n" +
 	"WindowSeal\x12\x1d\n" +
 	"\n" +
@@ -1527,21 +1559,22 @@ var file_meridian_v1_usage_proto_depIdxs = []int32{
 	2,  // 5: meridian.v1.NodeCounts.rows:type_name -> meridian.v1.CountedRow
 	14, // 6: meridian.v1.ShardReadings.origin:type_name -> meridian.v1.Origin
 	4,  // 7: meridian.v1.ShardReadings.lanes:type_name -> meridian.v1.LaneReading
-	6,  // 8: meridian.v1.StreamLives.lives:type_name -> meridian.v1.StreamLife
-	9,  // 9: meridian.v1.BillingFacts.facts:type_name -> meridian.v1.BillingFact
-	15, // 10: meridian.v1.BillingFact.metering:type_name -> meridian.v1.Metering
-	10, // 11: meridian.v1.BillingFact.region:type_name -> meridian.v1.RegionFact
-	11, // 12: meridian.v1.BillingFact.tenant:type_name -> meridian.v1.TenantFact
-	13, // 13: meridian.v1.BillingFact.stream:type_name -> meridian.v1.StreamFact
-	16, // 14: meridian.v1.BillingFact.organisation:type_name -> meridian.v1.Organisation
-	17, // 15: meridian.v1.BillingFact.rate_card:type_name -> meridian.v1.RateCard
-	18, // 16: meridian.v1.BillingFact.invoice:type_name -> meridian.v1.Invoice
-	12, // 17: meridian.v1.BillingFact.stream_regions:type_name -> meridian.v1.StreamRegionsFact
-	18, // [18:18] is the sub-list for method output_type
-	18, // [18:18] is the sub-list for method input_type
-	18, // [18:18] is the sub-list for extension type_name
-	18, // [18:18] is the sub-list for extension extendee
-	0,  // [0:18] is the sub-list for field type_name
+	14, // 8: meridian.v1.LaneReading.origin:type_name -> meridian.v1.Origin
+	6,  // 9: meridian.v1.StreamLives.lives:type_name -> meridian.v1.StreamLife
+	9,  // 10: meridian.v1.BillingFacts.facts:type_name -> meridian.v1.BillingFact
+	15, // 11: meridian.v1.BillingFact.metering:type_name -> meridian.v1.Metering
+	10, // 12: meridian.v1.BillingFact.region:type_name -> meridian.v1.RegionFact
+	11, // 13: meridian.v1.BillingFact.tenant:type_name -> meridian.v1.TenantFact
+	13, // 14: meridian.v1.BillingFact.stream:type_name -> meridian.v1.StreamFact
+	16, // 15: meridian.v1.BillingFact.organisation:type_name -> meridian.v1.Organisation
+	17, // 16: meridian.v1.BillingFact.rate_card:type_name -> meridian.v1.RateCard
+	18, // 17: meridian.v1.BillingFact.invoice:type_name -> meridian.v1.Invoice
+	12, // 18: meridian.v1.BillingFact.stream_regions:type_name -> meridian.v1.StreamRegionsFact
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_usage_proto_init() }

@@ -168,13 +168,16 @@ fn lane_rows(
     names: &RegionAndStreamNames,
 ) -> Vec<LaneRow> {
     let indexed_lanes = dir_contents.index.as_ref().ok().map(|index| &index.lanes);
+    let catalog =
+        dir_contents.catalog.as_ref().ok().and_then(Option::as_ref).map(|group| &group.state_machine);
     let build_lane_row = |(lane, stored_lane): (&Lane, &LaneContents)| {
         let indexed_lane = indexed_lanes.and_then(|lanes| lanes.get(lane));
+        let logical = catalog.and_then(|catalog| catalog.active_generation(lane.stream).logical_lane(*lane));
         LaneRow {
             stream_id: lane.stream.0,
             stream_name: names.format_stream(lane.stream),
             partition: lane.partition.logical().0,
-            origin: names.format_origin(lane.origin),
+            origin: names.format_origin(logical.unwrap_or(*lane).origin),
             shard: names.format_shard(stored_lane.shard),
             start_offset: indexed_lane.map_or(stored_lane.start_offset, |indexed_lane| {
                 indexed_lane.start_offset.max(stored_lane.start_offset)

@@ -6,11 +6,11 @@ pub mod excluded;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all, select_ok};
 use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_sdk::LaneExtent;
 use meridian_sdk::residency::{active_regions, is_stored_in};
-use meridian_sdk::v1::StreamRegion;
+use meridian_sdk::v1::{Stream, StreamRegion};
 use meridian_sdk::verify::{
     Copies, CopyReport, CopyStatus, LaneReport, RegionStatus, RemoteCopy, Report, verify_telling,
 };
@@ -64,10 +64,16 @@ fn stream_copies_in_allowed_regions(
     allowed.map(|region| RemoteCopy::at(&region.name, stream, region.admin.clone())).collect()
 }
 
+/// Returns the stream according to the first region that responds.
+async fn describe_stream(regions: &[RegionClient], stream: &str) -> Option<Stream> {
+    regions.first()?;
+    Some(select_ok(regions.iter().map(|region| Box::pin(region.admin.get_stream(stream)))).await.ok()?.0)
+}
+
 pub async fn run(args: Args) -> CommandOutcome {
     let regions = args.connection.all_region_clients(args.timeout).await?;
     let deadline = Instant::now() + args.wait;
-    let read_progress = ReadProgress::new();
+    let (read_progress, mut has_repeated) = (ReadProgress::new(), false);
     let (report, excluded_regions) = loop {
         let mut copies = stream_copies_in_allowed_regions(&regions, &args.stream, &[]);
         // Compare all regions while looking up the stream's region restriction, so that an outage costs one timeout
@@ -76,7 +82,9 @@ pub async fn run(args: Args) -> CommandOutcome {
         let comparison = async {
             Ok(verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await)
         };
-        let result = futures::future::try_join(lookup, comparison).await;
+        let (before, result) =
+            join(describe_stream(&regions, &args.stream), futures::future::try_join(lookup, comparison))
+                .await;
         let (report, excluded) = match result {
             Ok(((), report)) => (report, Vec::new()),
             Err(restriction) => {
@@ -96,6 +104,15 @@ pub async fn run(args: Args) -> CommandOutcome {
                 (report, check_excluded_regions(&nodes, &args.stream, &restriction).await)
             }
         };
+        // A move gives the frames new headers, so digests from both sides of its switch differ.
+        if !could_regions_converge(&report)
+            && !std::mem::replace(&mut has_repeated, true)
+            && let Some((before, after)) = before.zip(describe_stream(&regions, &args.stream).await)
+            && (before.shards != after.shards || before.shard_move.is_some() || after.shard_move.is_some())
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        }
         if has_verification_passed(&report, &excluded)
             || Instant::now() >= deadline
             || !could_regions_converge(&report)

@@ -119,7 +119,7 @@ pub fn check_may_switch(catalog: &Catalog, row: &StreamRow, now: Timestamp) -> R
         } else if catalog.homes.home_of_ordered_stream(row.id).is_some_and(|home| {
             home.voters.iter().any(|voter| catalog.is_leaving_stream(row.id, voter.region))
         }) {
-            // Changing the voters needs the promises of the old ones, which cannot write after the switch.
+            // Those voters cannot write after the switch, so ordering could stall until the home has replaced them.
             "a region that it leaves still votes on its order; wait until the voters have changed"
         } else if catalog.restores.order_resets(row.id).iter().any(|reset| reset.is_pending) {
             "the repair of its order has not finished; run `meridian shard repair`"

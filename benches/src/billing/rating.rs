@@ -133,8 +133,13 @@ impl LedgerBuilder {
         for chunk in facts.chunks(MAX_ROWS_PER_USAGE_FRAME) {
             self.apply_frame(Frame::Facts(v1::BillingFacts { facts: chunk.to_vec() }))?;
         }
-        let make_creation_record =
-            |stream| v1::StreamLife { tenant: tenant_of_stream(stream), stream, at_ms, deleted: false };
+        let make_creation_record = |stream| v1::StreamLife {
+            tenant: tenant_of_stream(stream),
+            stream,
+            at_ms,
+            deleted: false,
+            returns: 0,
+        };
         let mut after_fact = 0;
         for chunk in Vec::from_iter(1..=streams).chunks(MAX_ROWS_PER_USAGE_FRAME) {
             let last_fact_number = non_stream_fact_count + chunk[chunk.len() - 1];

@@ -159,7 +159,23 @@ class Stream(Message):
     past_partition_counts: RepeatedScalarFieldContainer[int]
     restored_from: StreamSource
     restoring: bool
-    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., compaction: LogCompactionStatus | None = ..., tiering: TieringStatus | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ..., home: HomeStatus | None = ..., era: int | None = ..., past_partition_counts: Iterable[int] | None = ..., restored_from: StreamSource | None = ..., restoring: bool | None = ...) -> None: ...
+    shard_move: StreamMove
+    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., compaction: LogCompactionStatus | None = ..., tiering: TieringStatus | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ..., home: HomeStatus | None = ..., era: int | None = ..., past_partition_counts: Iterable[int] | None = ..., restored_from: StreamSource | None = ..., restoring: bool | None = ..., shard_move: StreamMove | None = ...) -> None: ...
+
+class StreamMove(Message):
+    STATE_UNSPECIFIED: int
+    STATE_QUEUED: int
+    STATE_COPYING: int
+    STATE_SWITCHING: int
+    STATE_CLEANING_UP: int
+    state: int
+    target: ShardRange
+    copied_bytes: int
+    total_bytes: int
+    waiting_for: str
+    pending_nodes: RepeatedScalarFieldContainer[int]
+    joining_regions: RepeatedScalarFieldContainer[str]
+    def __init__(self, *, state: int | None = ..., target: ShardRange | None = ..., copied_bytes: int | None = ..., total_bytes: int | None = ..., waiting_for: str | None = ..., pending_nodes: Iterable[int] | None = ..., joining_regions: Iterable[str] | None = ...) -> None: ...
 
 class StreamSource(Message):
     cluster_uuid: str
@@ -415,7 +431,9 @@ class Tenant(Message):
     survival: Survival
     survival_status: SurvivalStatus
     regions_locked: bool
-    def __init__(self, *, name: str | None = ..., regions: Iterable[StreamRegion] | None = ..., kafka_defaults: KafkaDefaults | None = ..., survival: Survival | None = ..., survival_status: SurvivalStatus | None = ..., regions_locked: bool | None = ...) -> None: ...
+    move_progress: str
+    has_unerasable_group_state: bool
+    def __init__(self, *, name: str | None = ..., regions: Iterable[StreamRegion] | None = ..., kafka_defaults: KafkaDefaults | None = ..., survival: Survival | None = ..., survival_status: SurvivalStatus | None = ..., regions_locked: bool | None = ..., move_progress: str | None = ..., has_unerasable_group_state: bool | None = ...) -> None: ...
 
 class Survival(Message):
     GOAL_UNSPECIFIED: int

@@ -42,10 +42,14 @@ pub(crate) fn check_serves_tenant(
     tenant: TenantId,
     name: &str,
 ) -> Result<(), ApiError> {
-    let fenced_step = coordinator.inherited_tenant_fences.get().and_then(|steps| steps.get(&tenant));
-    let is_served = fenced_step.is_none_or(|step| *step <= catalog.last_tenant_move_step())
-        && catalog.may_coordinate(coordinator.shard_leader.id, tenant, name);
+    let is_served =
+        coordinator.inherited_tenant_fences.get().is_none_or(|steps| knows_fence(catalog, steps, tenant))
+            && catalog.may_coordinate(coordinator.shard_leader.id, tenant, name);
     if is_served { Ok(()) } else { Err(tenant_moving_error()) }
+}
+
+fn knows_fence(catalog: &Catalog, fenced_steps: &BTreeMap<TenantId, u64>, tenant: TenantId) -> bool {
+    fenced_steps.get(&tenant).is_none_or(|step| *step <= catalog.last_tenant_move_step())
 }
 
 /// Runs `work`, which may write the tenant's rows, and cancels it when a move stops the tenant.
@@ -63,5 +67,17 @@ pub(crate) async fn while_serving_tenant<T>(
         biased;
         result = work => result,
         _ = stop.changed() => Err(tenant_moving_error()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_with_an_outdated_catalog_refuses_only_the_fenced_tenant() {
+        let fenced_steps = BTreeMap::from([(TenantId(7), 1)]);
+        assert!(!knows_fence(&Catalog::default(), &fenced_steps, TenantId(7)));
+        assert!(knows_fence(&Catalog::default(), &fenced_steps, TenantId(8)));
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of data residency: errors in excluded regions, checks at the source, dead letters, tenants and Kafka topics.
 
+mod tenant_moves;
+
 use std::io::BufRead as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,6 +24,7 @@ use crate::access::{client_with_key, create_service_account, read_owner_key};
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::kafka_groups::connect;
 use crate::peer_reads::{read_client, valid_read_call};
+use crate::stream_moves::{move_to_shards, set_regions, wait_until_moved};
 use crate::support::*;
 use crate::survival_transactions::Producer;
 
@@ -327,17 +330,12 @@ async fn error_texts_and_commit_metadata_are_readable_only_in_the_regions_of_the
     let priority = v1::StreamPriority::High.into();
     let restricted = v1::StreamSettings { priority, ..stored_in(&["eu", "uk"]) };
     us.create_stream("public", v1::StreamSettings { regions: None, ..restricted.clone() }).await.unwrap();
-    create_orders(&clients, restricted.clone()).await;
+    create_orders(&clients, restricted).await;
     let lane = Box::pin(fail_first_job_and_commit(&nodes[1], "orders")).await;
     Box::pin(check_transactional_metadata(&nodes[1])).await;
 
     // Groups of the same name share a log, so these texts arrive after those of `orders`.
     Box::pin(fail_first_job_and_commit(&nodes[1], "public")).await;
-    us.update_stream("public", restricted, 0).await.unwrap();
-    wait_until("us reports the job and the position from before the restriction", async || {
-        us.stream_data_on_node("public").await.is_ok_and(|data| data.unencrypted_state_rows == Some(2))
-    })
-    .await;
     assert_eq!(us.stream_data_on_node("orders").await.unwrap().unencrypted_state_rows, Some(0));
     for kind in ["error", "note"] {
         let (public, secret) = (format!("public-{kind}"), format!("orders-{kind}"));
@@ -365,6 +363,125 @@ async fn error_texts_and_commit_metadata_are_readable_only_in_the_regions_of_the
     let job = receive_job(&nodes[2], "orders").await;
     assert_eq!(job.event.unwrap().offset, 2, "the failed job still blocks its key");
     Box::pin(wait_for_texts(&nodes[2], lane)).await;
+}
+
+#[track_caller]
+fn assert_texts_erased(node: &TestNode) {
+    for text in ["orders-note", "orders-error"] {
+        assert!(!is_on_disk(node, text), "{text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restriction_encrypts_the_state_of_groups_and_open_transactions() {
+    simulate!();
+    let nodes = Box::pin(TestNode::start_regions(&["us", "eu"], add_kafka_listener)).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    create_orders(&[client(us), client(eu)], stored_in(&[])).await;
+    // The groups are used while the move waits for this link.
+    crate::link_controls::pause(eu).await;
+    publish(&client(us), 1).await;
+    set_regions(eu, "orders", &["eu"]).await;
+    let lane = Box::pin(fail_first_job_and_commit(eu, "orders")).await;
+    client(eu).admin().create_group("orders", "processor", StartFrom::Start, None).await.unwrap();
+    let producer = Producer::init(eu, "writer").await;
+    producer.add_offsets().await;
+    producer.send_offset_with_metadata("orders", 1, "orders-note-2").await;
+    wait_until("the text is mirrored", async || is_on_disk(us, "orders-note-2")).await;
+
+    crate::link_controls::resume(eu).await;
+    wait_until_moved(eu, "orders").await;
+    assert_texts_erased(us);
+    producer.end(true).await.unwrap();
+    wait_until("the transaction's metadata is committed", async || {
+        let group = client(eu).admin().get_group("orders", "processor").await;
+        group.is_ok_and(|group| group.committed.iter().any(|position| position.note == "orders-note-2"))
+    })
+    .await;
+    Box::pin(wait_for_texts(eu, lane)).await;
+    assert_texts_erased(eu);
+}
+
+/// Counts the content keys that a node has in the first shards of a set, for both regions.
+async fn count_keys(node: &TestNode, shards: v1::ShardRange) -> usize {
+    let no = ShardNo(shards.first.try_into().unwrap());
+    let shards =
+        [1, 2].map(|id| v1::ShardRef::from(ShardId { origin: Origin::first(RegionId(id)), no })).to_vec();
+    let call = Some(valid_read_call(node).await);
+    let request =
+        v1::ReadKeptRequest { call, shards, prefix: vec![8_u8].into(), limit: 9, ..Default::default() };
+    let shards = read_client(node).read_kept(request).await.unwrap().into_inner().shards;
+    assert_eq!(shards.len(), 2);
+    shards.iter().map(|shard| shard.rows.len()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn excluded_region_hands_over_its_groups_and_keeps_neither_texts_nor_keys() {
+    simulate!();
+    for is_pooled in [false, true] {
+        let nodes = Box::pin(TestNode::start_regions(&["us", "eu"], |_| {})).await;
+        let (us, eu, admin) = (&nodes[0], &nodes[1], client(&nodes[0]).admin());
+        let settings = stored_in(if is_pooled { &["us", "eu"][..] } else { &[] });
+        create_orders(&[client(us), client(eu)], settings.clone()).await;
+        if is_pooled {
+            admin.create_stream("neighbour", settings).await.unwrap();
+            for stream in ["neighbour", "orders"] {
+                move_to_shards(us, stream, 2).await;
+            }
+        }
+        let pool = admin.get_stream("orders").await.unwrap().shards;
+        let lane = Box::pin(fail_first_job_and_commit(us, "orders")).await;
+        let mut keys_before = 0;
+        if let Some(pool) = pool {
+            keys_before = count_keys(us, pool).await;
+        }
+        set_regions(us, "orders", &["eu"]).await;
+        wait_until_moved(us, "orders").await;
+        assert_texts_erased(us);
+        if let Some(pool) = pool {
+            assert!(count_keys(us, pool).await == 0 && keys_before > 0);
+        }
+        publish_with_key(eu, "orders", "failing").await;
+        publish_with_key(eu, "orders", "other").await;
+        assert_eq!(
+            receive_job(eu, "orders").await.event.unwrap().offset,
+            1,
+            "the failed job still blocks its key"
+        );
+        let event = client(eu).admin().queued_event("orders", "jobs", lane, Offset(0)).await.unwrap();
+        let group = client(eu).admin().get_group("orders", "mails").await.unwrap();
+        assert_eq!(
+            (event.reason.as_str(), group.committed[0].note.as_str()),
+            ("orders-error", "orders-note")
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn excluded_region_reports_readable_state_until_it_has_mirrored_the_rewrite() {
+    simulate!();
+    let nodes = Box::pin(TestNode::start_regions(&["us", "eu"], |_| {})).await;
+    let (us, eu, priority) = (&nodes[0], &nodes[1], v1::StreamPriority::High.into());
+    // A stream with a priority has its own shards, so it is restricted without a move.
+    create_orders(&[client(us), client(eu)], v1::StreamSettings { priority, ..stored_in(&[]) }).await;
+    Box::pin(fail_first_job_and_commit(us, "orders")).await;
+    wait_until("the texts are mirrored", async || {
+        is_on_disk(eu, "orders-error") && is_on_disk(eu, "orders-note")
+    })
+    .await;
+    crate::link_controls::pause(eu).await;
+    let admin = client(eu).admin();
+    admin.update_stream("orders", v1::StreamSettings { priority, ..stored_in(&["us"]) }, 0).await.unwrap();
+    let readable_rows = async || admin.stream_data_on_node("orders").await.ok()?.unencrypted_state_rows;
+    wait_until("eu reports the job and the position", async || readable_rows().await == Some(2)).await;
+
+    crate::link_controls::resume(eu).await;
+    wait_until("eu has erased the stream", async || {
+        admin.get_stream("orders").await.unwrap().regions.iter().any(|row| row.state() == State::Erased)
+    })
+    .await;
+    assert_eq!(readable_rows().await, Some(0));
+    assert_texts_erased(eu);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -539,36 +656,4 @@ async fn new_content_key_reaches_the_other_regions_without_mirroring() {
         response.is_ok_and(|response| response.get_ref().shards.iter().any(|shard| !shard.rows.is_empty()))
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn first_restriction_of_a_tenant_moves_its_groups_queues_and_open_transactions() {
-    let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
-    let clients: Vec<Client> = nodes.iter().map(client).collect();
-    let (us, eu) = (clients[0].admin(), clients[1].admin());
-    create_orders(&clients, stored_in(&[])).await;
-    let lane = Box::pin(fail_first_job_and_commit(&nodes[1], "orders")).await;
-    eu.create_group("orders", "processor", StartFrom::Start, None).await.unwrap();
-    let producer = Producer::init(&nodes[1], "writer").await;
-    producer.add_offsets().await;
-    producer.send_offset_with_metadata("orders", 1, "pending").await;
-
-    eu.move_tenant_to_regions("default", &names(&["eu"])).await.unwrap();
-    wait_until_left(&eu, "us").await;
-    producer.end(true).await.unwrap();
-    wait_until("the transaction's offset is committed", async || {
-        let group = eu.get_group("orders", "processor").await;
-        group.is_ok_and(|group| group.committed.iter().any(|position| position.note == "pending"))
-    })
-    .await;
-    wait_until("us has left the tenant", async || {
-        us.list_groups(None).await.is_err_and(|error| error.allowed_regions().is_some())
-    })
-    .await;
-    wait_until("us has erased the state", async || !is_on_disk(&nodes[0], "orders-note")).await;
-
-    nodes[1].request_stop();
-    nodes[1].wait_stopped().await;
-    nodes[1].restart().await;
-    Box::pin(wait_for_texts(&nodes[1], lane)).await;
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_coordination::content_key::ContentKey;
 use meridian_coordination::stored::GroupId;
-use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_metadata::catalog::{Catalog, StreamRow, TenantMovePhase};
 use meridian_reads::residency::{stores_stream, stores_tenant};
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_shard::ShardHandle;
@@ -123,7 +123,11 @@ async fn encrypt_led_shards(manager: &GroupManager) -> Result<(), ApiError> {
     keys.lock().retain(|stream, _| streams.contains(stream));
     let markers = required_markers(manager, &catalog, &cleanups);
     // A tenant move may be copying rows that are not encrypted yet.
-    if markers.is_empty() || catalog.active_tenant_move().is_some() {
+    let is_tenant_moving = |stream: &StreamId| {
+        let pending = catalog.stream(*stream).and_then(|row| catalog.tenant_move(row.tenant));
+        pending.is_some_and(|pending| pending.phase != TenantMovePhase::Restricting)
+    };
+    if markers.is_empty() || streams.iter().any(is_tenant_moving) {
         return Ok(());
     }
     for cleanup in &cleanups {

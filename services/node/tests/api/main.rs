@@ -43,6 +43,7 @@ mod link_settings;
 mod memory_limit;
 mod metering;
 mod mirror_retention;
+mod move_reads;
 mod order_records;
 mod ordered;
 mod overview;

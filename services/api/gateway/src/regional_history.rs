@@ -3,9 +3,6 @@
 //! They are ordered by region, so a key's older event can follow its newer one. A compacted stream hides the older event,
 //! as log compaction will, so that a reader that builds a table never keeps an overwritten or deleted value.
 
-mod scan;
-
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,44 +11,19 @@ use bytes::Bytes;
 use meridian_batch::BatchView;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_reads::local_batches::retain_events;
-use meridian_reads::peers::PeerError;
 use meridian_types::home::StreamHome;
 use meridian_types::settings::CleanupPolicy;
 use meridian_types::{Lane, Offset};
 use meridian_wire::ApiError;
-use parking_lot::Mutex;
-use roaring::RoaringTreemap;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use self::scan::find_superseded;
 use crate::gateway::Gateway;
 
-const MAX_CONCURRENT_SCANS: usize = 2;
 /// How long a read waits for a scan. Short, because the reader holds memory and has other lanes to read.
 const SCAN_WAIT_TIMEOUT: Duration = Duration::from_millis(25);
-const SCAN_RETRY_DELAY: Duration = Duration::from_secs(1);
-const SCAN_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A read ends early once splitting has enlarged it by this much, because its memory permit covers only the stored size.
 const MAX_READ_GROWTH_BYTES: usize = 256 * 1024;
 const EXPIRY_LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Holds `None` during the scan. The channel closes without offsets if the scan fails.
-type ScanReceiver = watch::Receiver<Option<Arc<RoaringTreemap>>>;
-
-pub(crate) struct RegionalHistoryCache {
-    /// The superseded offsets before each lane's regional end, with the time of their last use.
-    scans: Mutex<BTreeMap<(Lane, Offset), (Instant, ScanReceiver)>>,
-    scan_permits: Arc<Semaphore>,
-    expiry_logged_at: Mutex<BTreeMap<Lane, Instant>>,
-}
-
-impl Default for RegionalHistoryCache {
-    fn default() -> Self {
-        let scan_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_SCANS));
-        Self { scans: Mutex::default(), scan_permits, expiry_logged_at: Mutex::default() }
-    }
-}
 
 /// Returns the stream's regional history if a read at `from` can meet events that must be hidden.
 fn history_to_filter(gateway: &Gateway, lane: Lane, from: Offset) -> Option<Arc<StreamHome>> {
@@ -61,45 +33,6 @@ fn history_to_filter(gateway: &Gateway, lane: Lane, from: Offset) -> Option<Arc<
         && history.is_renumbered(lane.partition, lane.origin)
         && CleanupPolicy::effective(&catalog.stream(lane.stream)?.settings.labels, false).compact)
         .then(|| Arc::clone(history))
-}
-
-fn get_or_start_scan(gateway: &Gateway, history: Arc<StreamHome>, lane: Lane) -> ScanReceiver {
-    let (cache, key) =
-        (gateway.regional_history(), (lane, history.regional_end(lane.partition, lane.origin)));
-    let mut scans = cache.scans.lock();
-    if let Some((used_at, receiver)) = scans.get_mut(&key)
-        && (receiver.has_changed().is_ok() || receiver.borrow().is_some())
-    {
-        *used_at = Instant::now();
-        return receiver.clone();
-    }
-    scans.retain(|_, (used_at, _)| used_at.elapsed() < SCAN_IDLE_TIMEOUT);
-    let (sender, receiver) = watch::channel(None);
-    scans.insert(key, (Instant::now(), receiver.clone()));
-    let (reads, permits) = (gateway.reads().clone(), Arc::clone(&cache.scan_permits));
-    tokio::spawn(async move {
-        let permit = permits.acquire().await;
-        let result = tokio::select! {
-            biased;
-            () = reads.wait_until_draining() => return,
-            result = Box::pin(find_superseded(&reads, &history, lane)) => result,
-        };
-        drop((permit, reads));
-        match result {
-            Ok(offsets) => {
-                sender.send_replace(Some(Arc::new(offsets)));
-                return;
-            }
-            Err(PeerError::Unreachable(reason)) => {
-                tracing::debug!(%lane, reason, "a converted stream's history is waiting for other lanes");
-            }
-            Err(PeerError::Rejected(error)) => {
-                tracing::warn!(%lane, %error, "cannot deliver a converted stream's history, because a lane is unreadable");
-            }
-        }
-        sleep(SCAN_RETRY_DELAY).await;
-    });
-    receiver
 }
 
 /// Replaces the superseded events of a read that started at `from` with holes. The result can end before `batches` does.
@@ -116,7 +49,7 @@ pub async fn hide_superseded_history(
     let Some(history) = history_to_filter(gateway, lane, from).filter(|_| !batches.is_empty()) else {
         return Ok(Some(batches));
     };
-    let mut receiver = get_or_start_scan(gateway, history, lane);
+    let mut receiver = gateway.regional_history().get_or_start_scan(gateway.reads(), history, lane);
     let _ = timeout(SCAN_WAIT_TIMEOUT, receiver.wait_for(Option::is_some)).await;
     let Some(hidden) = receiver.borrow().clone() else { return Ok(None) };
     let task = tokio::task::spawn_blocking(move || {

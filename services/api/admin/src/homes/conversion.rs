@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::join_all;
 use meridian_groups::region_inventory::running_kafka_groups;
+use meridian_groups::transactions::drain::{drain_transactions, resume_transactions};
 use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, HomeChange, StreamRow, check_may_order, possible_homes,
 };
@@ -57,7 +58,7 @@ pub(crate) async fn convert_stream(
     check_mirrors(admin, row, home, ordered).boxed().await?;
     let result = convert_in_stages(admin, row, home, ordered).boxed().await;
     if !admin.is_dry_run() {
-        Box::pin(admin.groups().resume_transactions(row)).await;
+        Box::pin(resume_transactions(admin.groups(), row)).await;
     }
     result
 }
@@ -96,7 +97,7 @@ async fn convert_and_wait(
     };
     let _ = timeout(BACKGROUND_MOVE_TIMEOUT, applied.wait_for(is_idle)).await;
     if !admin.is_dry_run() {
-        Box::pin(admin.groups().drain_transactions(row, TRANSACTION_DRAIN_TIMEOUT)).await;
+        Box::pin(drain_transactions(admin.groups(), row, TRANSACTION_DRAIN_TIMEOUT)).await;
     }
     let begin = v1::CatalogBeginConversion { stream_id: row.id.0, region: home.0.into(), ordered };
     propose(admin, HomeChange::BeginConversion(begin)).await?;

@@ -19,40 +19,43 @@ use crate::routing::build_coordinator_request;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-impl GroupManager {
-    /// Holds back a stream's new transactions, and waits up to `max_wait` for its open ones. The hold ends with
-    /// [`Self::resume_transactions`], or after a few seconds. Unreachable coordinators are ignored.
-    pub async fn drain_transactions(&self, stream: &StreamRow, max_wait: Duration) {
-        let deadline = Instant::now() + max_wait;
-        while self.broadcast_drain(stream, false).await && Instant::now() < deadline {
-            sleep(POLL_INTERVAL).await;
-        }
+/// Holds back a stream's new transactions, and waits up to `max_wait` for its open ones. The hold ends with
+/// [`resume_transactions`], or after a few seconds. Unreachable coordinators are ignored.
+pub async fn drain_transactions(manager: &GroupManager, stream: &StreamRow, max_wait: Duration) {
+    let deadline = Instant::now() + max_wait;
+    while broadcast_drain(manager, stream, false).await && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
     }
+}
 
-    pub async fn resume_transactions(&self, stream: &StreamRow) {
-        self.broadcast_drain(stream, true).await;
+pub async fn resume_transactions(manager: &GroupManager, stream: &StreamRow) {
+    broadcast_drain(manager, stream, true).await;
+}
+
+/// Returns whether any region has reported an unfinished transaction.
+async fn broadcast_drain(manager: &GroupManager, stream: &StreamRow, is_finished: bool) -> bool {
+    let (catalog, mut calls) = (manager.catalog().state(), Vec::new());
+    for region in possible_homes(&catalog, stream) {
+        let drain = Drain { stream_id: stream.id.0, is_finished };
+        calls.push(Box::pin(send_drain(manager, region.id, stream.tenant, drain)));
     }
+    join_all(calls).await.contains(&Some(Refusal::Ending))
+}
 
-    /// Returns whether any region has reported an unfinished transaction.
-    async fn broadcast_drain(&self, stream: &StreamRow, is_finished: bool) -> bool {
-        let (catalog, mut calls) = (self.catalog().state(), Vec::new());
-        for region in possible_homes(&catalog, stream) {
-            let drain = Drain { stream_id: stream.id.0, is_finished };
-            calls.push(Box::pin(self.send_drain(region.id, stream.tenant, drain)));
-        }
-        join_all(calls).await.contains(&Some(Refusal::Ending))
+async fn send_drain(
+    manager: &GroupManager,
+    region: RegionId,
+    tenant: TenantId,
+    drain: Drain,
+) -> Option<Refusal> {
+    let request = v1::TransactionRequest { ask: Some(Operation::Drain(drain)), ..Default::default() };
+    if region == manager.shard_host().local_origin().region {
+        let call = Box::pin(manager.call_transaction_coordinator(tenant, request));
+        return Some(timeout(REQUEST_TIMEOUT, call).await.ok()?.ok()?.refusal());
     }
-
-    async fn send_drain(&self, region: RegionId, tenant: TenantId, drain: Drain) -> Option<Refusal> {
-        let request = v1::TransactionRequest { ask: Some(Operation::Drain(drain)), ..Default::default() };
-        if region == self.shard_host().local_origin().region {
-            let call = Box::pin(self.call_transaction_coordinator(tenant, request));
-            return Some(timeout(REQUEST_TIMEOUT, call).await.ok()?.ok()?.refusal());
-        }
-        let request = build_coordinator_request(&coordinator_id(tenant), Ask::Transaction(request));
-        match Box::pin(self.ask_region(region, request, REQUEST_TIMEOUT)).await? {
-            Answer::Transaction(response) => Some(response.refusal()),
-            _ => None,
-        }
+    let request = build_coordinator_request(&coordinator_id(tenant), Ask::Transaction(request));
+    match Box::pin(manager.ask_region(region, request, REQUEST_TIMEOUT)).await? {
+        Answer::Transaction(response) => Some(response.refusal()),
+        _ => None,
     }
 }

@@ -11,7 +11,7 @@ use meridian_types::home::StreamHome;
 use meridian_types::{Lane, Offset, Origin};
 use roaring::RoaringTreemap;
 
-use crate::gateway::late_filters::{KeyStatus, decode, fold_lane};
+use super::late_filters::{KeyStatus, decode, fold_lane};
 
 /// Limits the table of keys to about 35 MB. More keys take further passes.
 const MAX_KEYS_PER_PASS: usize = 900_000;

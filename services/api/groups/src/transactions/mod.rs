@@ -7,7 +7,7 @@
 mod adoption;
 mod completion;
 pub mod cut;
-mod drain;
+pub mod drain;
 pub mod journal;
 mod lost_home;
 mod markers;

@@ -158,7 +158,7 @@ async fn groups_of_a_region_that_is_removed_during_the_move_are_adopted_and_its_
     create_orders(&clients, stored_in(&[])).await;
     eu.create_group("orders", "deleted", StartFrom::Start, Some(GroupScope::Global)).await.unwrap();
     let failover = v1::FailOverRegionRequest { from: "eu".into(), to: "uk".into(), ..Default::default() };
-    nodes[2].topology().fail_over_region(failover).await.unwrap();
+    clients[2].admin().fail_over_region(failover).await.unwrap();
     clients[2].admin().delete_group("orders", "deleted").await.unwrap();
     let lane = Box::pin(fail_first_job_and_commit(&nodes[2], "orders")).await;
     wait_until("eu has the state", async || {

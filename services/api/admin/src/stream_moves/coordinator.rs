@@ -317,7 +317,7 @@ impl Coordinator {
             Err(error) => end.failure = format!("the last switch failed: {}", error.message),
         }
         propose(&self.admin, self.stream, MoveChange::EndSwitch(end.clone())).await?;
-        tracing::info!(stream = %layout.row.name, pause = ?begun_at.elapsed(), failure = %end.failure, "resumed a moving stream's writes");
+        tracing::info!(stream = %layout.row.name, pause_ms = begun_at.elapsed().as_millis(), failure = %end.failure, "resumed a moving stream's writes");
         if self.admin.catalog().state().active_generation(self.stream).number == self.generation {
             log_step(layout, "ended");
         } else {

@@ -80,7 +80,7 @@ pub(super) fn complete_transaction(
         let Some(table) = coordinator.transactions.get() else { return };
         let attempts = async {
             loop {
-                let role = Role::of(manager, &table.lock(), key.0);
+                let role = Role::of(manager, coordinator, &table.lock(), key.0);
                 let last_shard_restore = manager.catalog().state().restores().last_shard_restore();
                 let completion = Completion {
                     manager,
@@ -282,7 +282,7 @@ impl Completion<'_> {
     fn is_interrupted(&self) -> bool {
         self.is_replaced()
             || self.was_shard_restored()
-            || Role::of(self.manager, &self.table.lock(), self.key.0) != self.role
+            || Role::of(self.manager, self.coordinator, &self.table.lock(), self.key.0) != self.role
     }
 
     async fn retry<T, F: Future<Output = Result<T, ApiError>>>(
@@ -348,6 +348,7 @@ impl GroupManager {
             let request = v1::AskGroupRequest {
                 transaction_term: term,
                 transaction_leader_epoch,
+                transaction_move_count: Some(catalog.tenant_move_count(tenant)),
                 ..build_coordinator_request(&id, operation)
             };
             Box::pin(self.send_to_coordinator(&id, request))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_coordination::content_key::ContentKey;
 use meridian_coordination::stored::GroupId;
-use meridian_metadata::catalog::{Catalog, StreamRow, TenantMovePhase};
+use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_reads::residency::{stores_stream, stores_tenant};
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_shard::ShardHandle;
@@ -122,12 +122,7 @@ async fn encrypt_led_shards(manager: &GroupManager) -> Result<(), ApiError> {
     reload_encrypted_state(manager);
     keys.lock().retain(|stream, _| streams.contains(stream));
     let markers = required_markers(manager, &catalog, &cleanups);
-    // A tenant move may be copying rows that are not encrypted yet.
-    let is_tenant_moving = |stream: &StreamId| {
-        let pending = catalog.stream(*stream).and_then(|row| catalog.tenant_move(row.tenant));
-        pending.is_some_and(|pending| pending.phase != TenantMovePhase::Restricting)
-    };
-    if markers.is_empty() || streams.iter().any(is_tenant_moving) {
+    if markers.is_empty() {
         return Ok(());
     }
     for cleanup in &cleanups {
@@ -204,7 +199,7 @@ async fn rewrite_shard(manager: &GroupManager, leader: &ShardHandle, revision: u
 /// rows this node must then purge from its files.
 ///
 /// # Errors
-/// NOT_READY if a shard's rewrite has not reached this node in time.
+/// NOT_READY if a shard's rewrite has not reached this node in time, or the tenant is moving.
 pub async fn wait_for_encrypted_state(
     manager: &GroupManager,
     cleanups: &[v1::CatalogMoveCleanup],
@@ -222,6 +217,14 @@ pub async fn wait_for_encrypted_state(
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+    // A tenant move may have copied the rows before their rewrite. Its target is rewritten once it is in use.
+    let current = manager.catalog().state();
+    let mut streams = cleanups.iter().filter_map(|cleanup| restricted_stream(&current, cleanup));
+    if streams.any(|row| current.tenant_move(row.tenant).is_some_and(|pending| pending.blocked_by.is_empty()))
+        || required_markers(manager, &current, cleanups) != markers
+    {
+        return Err(ApiError::new(Reason::NotReady, "the tenant's group state is moving to other shards"));
     }
     Ok(markers.into_keys().collect())
 }

@@ -67,7 +67,7 @@ async fn compact(
     if manager.catalog().state().has_staged_rows(shard.no) {
         return if is_forced { Err(not_leader_error()) } else { Ok(()) };
     }
-    let _guard = manager.row_compaction_lock().lock().await;
+    let _guard = manager.row_compaction_lock().write().await;
     let has_moved =
         |row: &StateRow| row_owner(&row.key).is_some_and(|(tenant, _)| Some(tenant) == moved_tenant);
     let LeaderLocation::Local(leader) = manager.region().leader_location(shard) else {

@@ -24,7 +24,7 @@ type LagScanProgress = Mutex<BTreeMap<(Lane, Offset), Offset>>;
 
 struct GroupManagerState {
     coordinators: Coordinators,
-    row_compaction_lock: tokio::sync::Mutex<()>,
+    row_compaction_lock: tokio::sync::RwLock<()>,
     home_node_selector: HomeNodeSelector,
     catch_up_estimator: CatchUpEstimator,
     lag_scan_progress: LagScanProgress,
@@ -45,7 +45,7 @@ impl GroupManager {
         let latest_hlcs = LatestHlcReader::new(gateway.shard_host().clone(), gateway.catalog().clone());
         let state = GroupManagerState {
             coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
-            row_compaction_lock: tokio::sync::Mutex::default(),
+            row_compaction_lock: tokio::sync::RwLock::default(),
             home_node_selector: HomeNodeSelector::default(),
             catch_up_estimator: CatchUpEstimator::default(),
             lag_scan_progress: LagScanProgress::default(),
@@ -92,8 +92,8 @@ impl GroupManager {
         &self.state.coordinators
     }
 
-    /// Held while a shard's rows are rewritten and purged.
-    pub(crate) fn row_compaction_lock(&self) -> &tokio::sync::Mutex<()> {
+    /// Held while a shard's rows are rewritten and purged. A stream's move shares it, because it overwrites rows.
+    pub fn row_compaction_lock(&self) -> &tokio::sync::RwLock<()> {
         &self.state.row_compaction_lock
     }
 

@@ -176,5 +176,6 @@ async fn groups_of_a_region_that_is_removed_during_the_move_are_adopted_and_its_
         .await;
     assert!(move_tenant(&eu, "default", &["eu"]).await.has_unerasable_group_state);
     Box::pin(wait_for_texts(&nodes[0], lane)).await;
-    assert_eq!(eu.get_group("orders", "deleted").await.unwrap_err().reason(), Some(Reason::GroupNotFound));
+    let error = eu.get_group("orders", "deleted").await.unwrap_err();
+    assert!(matches!(&error, SdkError::Refused(error) if error.reason == Reason::GroupNotFound), "{error}");
 }

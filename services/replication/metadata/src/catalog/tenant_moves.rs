@@ -19,11 +19,6 @@ impl Catalog {
         self.shard_sets.tenant_moves.pending.values()
     }
 
-    /// Returns a move that has not erased its source yet.
-    pub fn active_tenant_move(&self) -> Option<&TenantMove> {
-        self.tenant_moves().find(|row| row.phase != TenantMovePhase::Restricting)
-    }
-
     /// Increases whenever any tenant's move begins a step or ends.
     pub fn last_tenant_move_step(&self) -> u64 {
         self.shard_sets.tenant_moves.last_step

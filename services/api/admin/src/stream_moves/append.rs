@@ -151,7 +151,7 @@ async fn finish_shard(
     rows: Vec<StateRow>,
 ) -> Result<v1::CopyShard, ApiError> {
     let leader = local_leader(admin, shard)?;
-    store_rows(&leader, layout, &rows).await?;
+    store_rows(admin, &leader, layout, &rows).await?;
     // The index can show a frame before the applied seq does.
     let seq = leader.appended_seq().await.ok_or_else(|| blocked(format!("shard {shard} has stopped")))?;
     Ok(v1::CopyShard { shard: Some(shard.into()), seq: seq.0, rows: Vec::new() })
@@ -289,7 +289,7 @@ impl LaneCopier<'_> {
     async fn copy_rows(&self, action: Action, page: &[u8]) -> Result<v1::CopyResult, ApiError> {
         let step = v1::CopyStep { page: page.to_vec().into(), ..self.layout.step(action, true) };
         let result = read_from(self.admin, self.layout, self.first_source()?, step).await?;
-        store_rows(&self.leader, self.layout, &rows_from_wire(&result.rows)).await?;
+        store_rows(self.admin, &self.leader, self.layout, &rows_from_wire(&result.rows)).await?;
         Ok(result)
     }
 

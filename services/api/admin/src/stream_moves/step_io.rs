@@ -53,10 +53,13 @@ pub(super) async fn wait_until_applied(replica: &ShardHandle, seq: Seq) -> Resul
 /// Commits state rows to a target shard. It rejects them once the write revision has changed, so that a delayed step
 /// cannot overwrite the rows of a later switch.
 pub(super) async fn store_rows(
+    admin: &Admin,
     leader: &ShardHandle,
     layout: &MoveLayout,
     rows: &[StateRow],
 ) -> Result<(), ApiError> {
+    // Row compaction could append an older value again. Waiting even without rows keeps a switch from starting meanwhile.
+    let _guard = admin.groups().row_compaction_lock().read().await;
     let mut writes = Vec::new();
     for chunk in rows.chunks(ROWS_PER_FRAME) {
         let payload = StateRow::encode_all(chunk);

@@ -16,7 +16,7 @@ use super::shard_set_rows::{ShardSetMembership, ShardSetOwner, ShardSetRow, Shar
 use super::tenant_move_rows::{TenantMove, TenantMoves};
 
 /// A change to shard sets. A stream's own regions and priority are not changed here, but by a stream update.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum ShardSetChange {
     /// Sets the regions that may store a tenant's data. No regions means all.
     RestrictTenant { tenant: TenantId, regions: BTreeSet<RegionName> },

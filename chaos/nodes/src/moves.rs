@@ -111,6 +111,9 @@ pub async fn move_stream(cluster: &Cluster, index: usize, tenant: &str, stream: 
         sleep(Duration::from_millis(rand::random_range(0..1500))).await;
     }
     let args = match change {
+        Change::TenantState => {
+            format!("tenant update {tenant} --regions {} --wait", cluster.plan.region_names().join(","))
+        }
         Change::Cancel => format!("stream move {stream} --cancel --wait"),
         Change::Priority | Change::Race => format!("stream update {stream} --priority {priority} --wait"),
         _ => format!("stream move {stream} --shards {shards} --wait"),

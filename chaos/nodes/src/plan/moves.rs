@@ -36,6 +36,8 @@ pub enum Change {
     Cancel,
     /// Requests other shards and another priority at about the same time.
     Race,
+    /// Restricts the tenant to all its regions, which moves its groups, queues and transactions under any workload.
+    TenantState,
     /// Excludes the last region. This and the following changes need the Restriction workload.
     RestrictStream,
     /// The same for a stream that starts in a pool.
@@ -76,7 +78,8 @@ impl MoveFault {
     }
 
     fn pick(plan: &Plan, change: Change, random: &mut Xoshiro256PlusPlus) -> Option<Self> {
-        let strikes_state = change == Change::RestrictTenant && random.random_bool(0.6);
+        let strikes_state =
+            change == Change::TenantState || (change == Change::RestrictTenant && random.random_bool(0.6));
         let step = if strikes_state { pick(random, &TENANT_STEPS) } else { pick(random, &STEPS) };
         let crash = Self::pick_crash(plan, step, random);
         let (action, step) = match random.random_range(0..10_u32) {
@@ -139,6 +142,12 @@ impl Plan {
                 first if count == 3 => vec![first, Shards, Return],
                 first => [first, Return].into_iter().cycle().take(count.max(2)).collect(),
             }
+        } else if !is_sweep
+            && self.seed.is_multiple_of(4)
+            && !self.runs(Workload::Backup)
+            && !self.storage.backs_up_bank
+        {
+            vec![TenantState]
         } else {
             let choices = [Shards, Shards, Priority, Cancel, Race];
             (0..count).map(|_| if is_sweep { Shards } else { pick(random, &choices) }).collect()

@@ -115,7 +115,7 @@ impl Survey {
         self.leaders.get(&(region, shard)).copied().ok_or_else(|| {
             let (region, shard) = (region_name(&layout.catalog, region), layout.catalog.shard_name(shard));
             blocked(format!(
-                "region {region} is unreachable, or has no leader for shard {shard}; check `meridian status`"
+                "region {region} is unreachable, or has no leader for shard {shard}; check `meridian top`"
             ))
         })
     }

@@ -8,7 +8,7 @@ use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_tenant_move::Phase as TenantMovePhase;
 
 /// A pending change of a tenant's regions that its current shards cannot follow.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct TenantMove {
     pub tenant: TenantId,
     /// The regions that the tenant gets once its state has moved. Empty means all.
@@ -46,7 +46,7 @@ impl TenantMove {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct TenantMoves {
     pub pending: BTreeMap<TenantId, TenantMove>,
     /// By tenant ID.
@@ -55,3 +55,5 @@ pub(crate) struct TenantMoves {
     pub joining_regions: BTreeMap<u32, v1::CatalogJoiningRegions>,
     pub last_step: u64,
 }
+
+impl Eq for TenantMoves {}

@@ -97,7 +97,7 @@ impl MoveFault {
 impl Plan {
     /// A move waits for every node.
     fn can_move_streams(&self) -> bool {
-        !self.has(Action::Corrupt) && !self.has(Action::LoseRegion) && !self.runs(Workload::Regions)
+        !self.has(Action::Corrupt) && !self.has(Action::LoseRegion)
     }
 
     /// Whether the moves bring the plan's only faults and changes.
@@ -126,7 +126,7 @@ impl Plan {
             self.steps.clear();
             self.resolution_ms = self.resolution_ms.max(10);
         }
-        if !self.can_move_streams() {
+        if !self.can_move_streams() || self.runs(Workload::Regions) {
             return self;
         }
         let is_sweep = is_focused && random.random_bool(0.1);
@@ -182,7 +182,7 @@ impl Plan {
             .any(|planned| planned.change.is_restriction() || planned.change == Change::Return);
         let mut regions = self.moves.iter().filter_map(|planned| planned.fault.as_ref()?.region.as_deref());
         if !self.moves.is_empty() && !self.can_move_streams() {
-            Err("moves exclude Corrupt, LoseRegion and the Regions workload")
+            Err("moves exclude Corrupt and LoseRegion")
         } else if regions.any(|region| !self.region_names().contains(&region)) {
             Err("a move's fault has a region that the plan does not have")
         } else if restricts != self.runs(Workload::Restriction)

@@ -24,6 +24,12 @@ struct MovedStreams<'a> {
 }
 
 pub async fn run(context: &Context, scenario: MoveScenario) -> Result<(), Violation> {
+    let kind = match (context.requested_kind(), scenario) {
+        // An ordered stream cannot have two regions.
+        (StreamKind::Ordered, MoveScenario::Repair | MoveScenario::Backup) => StreamKind::Home,
+        (kind, _) => kind,
+    };
+    let context = &context.with_kind(kind);
     let moved = MovedStreams {
         context,
         streams: Box::pin(Streams::create(context)).await?,
@@ -75,7 +81,7 @@ impl MovedStreams<'_> {
         self.move_and_compare(&regions[..1]).await?;
         self.write_and_evict(&regions[..1]).await;
         if context.kind() != StreamKind::Regional {
-            self.move_and_compare(&regions[..2]).await?;
+            self.move_and_compare(regions).await?;
             for stream in self.streams.names() {
                 operate(context, Progress, &format!("stream move {stream} --to {} --yes", regions[1]))
                     .await?;

@@ -126,8 +126,7 @@ async fn find_obstacle(admin: &Admin, layout: &MoveLayout, sources: &[ShardId]) 
     if layout.target_row.custodian(local) == local {
         return Ok(String::new());
     }
-    let mut own = admin.reads().shards_of_stream(&layout.row);
-    own.retain(|shard| shard.origin == local && sources.contains(shard));
+    let own: Vec<ShardId> = sources.iter().copied().filter(|shard| shard.origin == local).collect();
     let extents = Box::pin(admin.reads().local_lane_extents(layout.row.id, own, None)).await?;
     let open = extents.iter().find(|extent| {
         extent.lane.origin == local && admin.reads().transaction_blocking_offset(extent).is_some()

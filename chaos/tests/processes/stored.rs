@@ -591,16 +591,24 @@ fn data_with_changed_kinds_and_zones_opens() {
 #[test]
 fn data_with_moved_and_restricted_streams_opens() {
     let cluster = open_cluster_from_release("level-14-moves");
-    check_recorded_commands(&cluster);
+    let check_events = |stream: &str| {
+        let recorded = std::fs::read_to_string(cluster.test_file_path(&format!("{stream}.ndjson")));
+        let recorded = parse_event_lines(&recorded.expect("the archive has the file"));
+        assert_eq!(recorded.len(), 4);
+        for region in ["us", "eu"] {
+            assert_eq!(consume(&cluster, region, stream, "start"), recorded, "{stream} in {region}");
+        }
+    };
     // Releases 0.1 to 0.3 refuse this format.
     wait_for_index_format(&cluster, 5);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     for stream in ["moved", "restricted"] {
+        check_events(stream);
         runtime.block_on(resend_last_batches(cluster.endpoint("us").to_owned(), stream, 1));
     }
     let _ =
         cluster.run_cli(&["stream", "move", "moved", "--shards", "3", "--wait", "--yes"]).assert_success();
-    check_recorded_commands(&cluster);
+    check_events("moved");
 }
 
 /// Opens the archive of `tests/stored/pack-restores.sh`.

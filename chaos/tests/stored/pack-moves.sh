@@ -26,7 +26,7 @@ meridian stream update restricted --regions us,eu --wait --yes
 for stream in moved restricted; do
     publish "$stream" after eu
     meridian verify "$stream" --wait 60s
-    for region in us eu; do record . consume "$stream" --until-latest --region "$region"; done
+    meridian consume "$stream" --until-latest --with-metadata --region us >"$data/$stream.ndjson"
 done
 stop_dev
 pack

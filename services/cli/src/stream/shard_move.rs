@@ -15,7 +15,6 @@ use super::move_row::MoveRow;
 use super::row::{StreamRow, print_stream};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const PROGRESS_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Arguments for `stream move`.
 #[derive(Debug, Args)]
@@ -116,7 +115,7 @@ pub async fn wait_until_moved(
 ) -> Result<Stream, CommandFailure> {
     let Some(awaited) = &requested.shard_move else { return Ok(requested) };
     let failure = |message| CommandFailure { exit_code: CommandExitCode::CheckFailed, message };
-    let (mut next_report, mut last_seen_at) = (Instant::now(), Instant::now());
+    let (mut reported, mut last_seen_at) = (String::new(), Instant::now());
     loop {
         let stream = Box::pin(admin.get_stream(name)).await?;
         if let Some(message) = regions::blocked_erasure_message(&stream.regions) {
@@ -141,11 +140,13 @@ pub async fn wait_until_moved(
                     "the move of stream {name} was cancelled or replaced; see `meridian stream show`"
                 )));
             }
-            Some(current) if Instant::now() >= next_report => {
-                eprintln!("waiting for the move: {}", MoveRow::new(current).to_text());
-                next_report = Instant::now() + PROGRESS_REPORT_INTERVAL;
+            Some(current) => {
+                let progress = MoveRow::new(current).to_text();
+                if progress != reported {
+                    eprintln!("waiting for the move of stream {name}: {progress}");
+                    reported = progress;
+                }
             }
-            Some(_) => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

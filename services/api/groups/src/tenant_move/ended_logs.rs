@@ -27,7 +27,7 @@ fn waiting_for(subject: &str) -> ApiError {
     ApiError::new(Reason::NotReady, format!("waiting for {subject}"))
 }
 
-pub(super) fn ended_shards(catalog: &Catalog, pending: &TenantMove) -> BTreeSet<ShardId> {
+fn ended_shards(catalog: &Catalog, pending: &TenantMove) -> BTreeSet<ShardId> {
     pending.source_shards(catalog).into_iter().filter(|shard| catalog.shard_has_ended(*shard)).collect()
 }
 

@@ -18,7 +18,6 @@ use meridian_types::{ShardId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep};
 
-use self::ended_logs::ended_shards;
 use self::shard_step::{complete_step, leader_replica, require_fence};
 use crate::domain::wait_for_catalog;
 use crate::lookup::RowSource;
@@ -170,9 +169,15 @@ async fn erase_files(
     let mut has_rows = false;
     for key_prefix in tenant_row_prefixes(pending.tenant) {
         let query = StateRowQuery { key_prefix, after_key: None, max_rows_per_shard: 1 };
-        let pages =
-            manager.reads().read_local_rows(Vec::from_iter(ended_shards(catalog, pending)), query).await?;
-        has_rows |= pages.iter().any(|(_, rows)| !rows.is_empty());
+        for (shard, rows) in manager.reads().read_local_rows(pending.source_shards(catalog), query).await? {
+            // A replica that has moved off this node receives no purge marker.
+            if !rows.is_empty() && !catalog.shard_has_ended(shard) {
+                let message =
+                    format!("waiting until this node's outdated replica of shard {shard} is deleted");
+                return Err(ApiError::new(Reason::NotReady, message));
+            }
+            has_rows |= !rows.is_empty();
+        }
     }
     let shards = BTreeSet::from_iter(pending.source_shards(catalog));
     let problem = match manager.shard_host().purge_dead_state_rows(shards).await {

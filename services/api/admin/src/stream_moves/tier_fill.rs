@@ -8,6 +8,7 @@ use meridian_metadata::catalog::Catalog;
 use meridian_mirror::split_frames;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_region::record_gap_frames;
+use meridian_region::tier_coverage::intersect_ranges;
 use meridian_region::tier_recovery::missing_offsets;
 use meridian_shard::gap_frame;
 use meridian_storage::{ChainHash, Frame, FrameHeader};
@@ -30,6 +31,16 @@ pub(super) fn max_filled_bytes(layout: &MoveLayout) -> u64 {
         .filter(|(lane, _)| !ranges_erased_by_move(catalog, **lane, target).is_empty())
         .map(|(_, tier)| tier.bytes)
         .sum()
+}
+
+/// Estimates the bytes of a lane that only erased buckets hold from `copy_end` on. Disks can still have the newest ones.
+pub(super) fn unfilled_bytes(layout: &MoveLayout, lane: Lane, copy_end: u64) -> u64 {
+    let tiers = layout.catalog.tiers().of_stream(lane.stream).filter_map(|tier| tier.lanes.get(&lane));
+    let Some(tier) = tiers.max_by_key(|tier| tier.bytes) else { return 0 };
+    let erased = ranges_erased_by_move(&layout.catalog, lane, layout.target_row.first_shard());
+    let ranges = intersect_ranges(Some(Offset(copy_end)..Offset(u64::MAX)), &erased);
+    let offsets: u64 = ranges.iter().map(|range| range.end.count_since(range.start)).sum();
+    (tier.bytes as f64 * offsets as f64 / tier.end.count_since(tier.start).max(offsets).max(1) as f64) as u64
 }
 
 /// Returns the frames to append in place of a page from the disks. The copy must be applied up to the page's start.

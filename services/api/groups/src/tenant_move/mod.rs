@@ -28,7 +28,7 @@ const COPY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 /// It is long because each attempt reads the whole volume.
-const PURGE_RETRY_DELAY: Duration = Duration::from_secs(600);
+const PURGE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Time after which the first copy is abandoned, so that the tenant's groups continue. It doubles with each attempt.
 const FIRST_COPY_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_COPY_TIMEOUT_DOUBLINGS: u32 = 5;

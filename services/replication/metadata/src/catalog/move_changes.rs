@@ -9,6 +9,7 @@ use meridian_wire::v1;
 use super::command::MoveChange;
 use super::domains::log_ends_from_wire;
 use super::error::{CatalogError, malformed_error};
+use super::home_changes::store_domain;
 use super::metering::record_stream_move;
 use super::move_cleanups::{confirm_cleanups, discard_move, is_tier_erasing, lift_fence, schedule_cleanup};
 use super::move_plans::{adopt_dead_letter_stream, cancel_move, move_error, plan_requested_move};
@@ -176,14 +177,14 @@ pub(super) fn switch(
         }
     }
     // A domain's next home needs the earlier homes' events, which are now in other logs.
-    if catalog.domain_of(old.id).is_some()
-        && let Some(domain) = catalog.homes.domains.get_mut(&old.tenant).map(Arc::make_mut)
-    {
+    if let Some(mut domain) = catalog.domain_of(old.id).cloned().map(Arc::unwrap_or_clone) {
         for (shard, seq) in copy_ends {
             if shard.origin != domain.home {
                 domain.log_ends.entry(shard).and_modify(|known| *known = seq.max(*known)).or_insert(seq);
             }
         }
+        // The new revision also starts the receipts for the target's shards.
+        store_domain(catalog, domain);
     }
     schedule_cleanup(catalog, old, &new);
     record_stream_move(catalog, old, &new, now);

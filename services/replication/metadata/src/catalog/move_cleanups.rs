@@ -127,10 +127,14 @@ pub(super) fn finish_cleanup_if_done(catalog: &mut Catalog, cleanup: &v1::Catalo
     }
 }
 
-/// Ends the move of a stream that is being deleted. The regions that the move excluded still purge the stream.
+/// Ends the move of a stream that is being deleted. The regions that its or its tenant's move excludes still purge it.
 pub(super) fn forget_stream(catalog: &mut Catalog, row: &StreamRow) {
-    let regions =
-        catalog.event_storing_regions().filter(|region| catalog.is_leaving_stream(row.id, region.id));
+    let tenant_move = catalog.tenant_move(row.tenant).filter(|pending| !pending.regions.is_empty());
+    let regions = catalog.event_storing_regions().filter(|region| {
+        let is_leaving_tenant = tenant_move.is_some_and(|pending| !pending.regions.contains(&region.name));
+        catalog.is_leaving_stream(row.id, region.id)
+            || (is_leaving_tenant && catalog.may_store_shard(region.id, row.first_shard()))
+    });
     let excluded: Vec<u32> = regions.map(|region| region.id.0.into()).collect();
     discard_move(catalog, row);
     for stream in catalog.moves.dead_letter_streams_of(row.id).into_iter().chain([row.id]) {

@@ -263,7 +263,11 @@ pub fn check_region_removable(
     let stores = |no: ShardNo| region.state.stores_events() && catalog.may_store_shard(region.id, no);
     for tenant in catalog.tenants.values() {
         let set = tenant.shard_set_shards.map(|shards| ShardNo(shards.first));
-        if set.is_some_and(|no| stores(no) && remaining_for(no).is_empty()) {
+        let is_last_requested = catalog.tenant_move(tenant.id).is_some_and(|pending| {
+            pending.regions.contains(&region.name)
+                && !others.iter().any(|other| pending.regions.contains(&other.name))
+        });
+        if is_last_requested || set.is_some_and(|no| stores(no) && remaining_for(no).is_empty()) {
             return reject(format!(
                 "it is the last active region of tenant {}; add another region to the tenant first",
                 tenant.name

@@ -247,8 +247,13 @@ impl LaneCopier<'_> {
                 .map_err(|error| blocked(format!("node {node} sent invalid frames: {error}")))?,
         };
         let first_frame = frames.first().map(|first| first.header.previous_end().0);
-        let availability =
-            Availability { first_frame, lane_end: result.lane_end, trailing_hole: result.trailing_hole };
+        // No batch will ever follow the last hole of an ended shard, so the copy ends with a gap instead.
+        let trailing_hole = if self.layout.catalog.shard_has_ended(self.route.source_shard) {
+            0
+        } else {
+            result.trailing_hole
+        };
+        let availability = Availability { first_frame, lane_end: result.lane_end, trailing_hole };
         Ok(SourcePage { frames, availability, last_hlc: Hlc(result.last_hlc) })
     }
 
@@ -279,7 +284,7 @@ impl LaneCopier<'_> {
                     "a region has not mirrored lane {lane} yet; check `meridian lag`"
                 )));
             }
-            let hlc = frames.first().map_or(last_hlc, |next| next.header.event_hlc());
+            let hlc = frames.first().map_or(last_hlc, |next| next.header.received_hlc());
             frames.insert(0, gap_frame(self.layout.row.tenant, lane, Offset(from)..Offset(offset), hlc));
         }
         Ok(frames)

@@ -121,6 +121,14 @@ async fn report_progress(admin: &Admin, stream: StreamId, generation: u32) {
             (survey.copied_and_total_bytes(&layout), recorded_progress(admin, stream, generation));
         let progress = v1::CatalogMoveProgress { copied_bytes, total_bytes, ..recorded.clone() };
         let is_complete = survey.check_complete(&layout).is_ok();
+        // Moves that each fit alone could otherwise wait for each other's space.
+        let must_yield_space = copied_bytes > 0
+            && survey.check_free_space(&layout).is_err()
+            && layout
+                .catalog
+                .moves()
+                .running()
+                .any(|other| other.stream < stream && !other.progress.waiting_for.is_empty());
         if let Some(node) = survey.full_node_with_copy(&layout) {
             // Nothing else deletes an unfinished copy, and publishers need the space.
             tracing::warn!(stream = %layout.row.name, %node, "a disk is full, so a stream's move will start again");
@@ -131,7 +139,7 @@ async fn report_progress(admin: &Admin, stream: StreamId, generation: u32) {
                 MoveChange::Restart(v1::CatalogMoveProgress { waiting_for, ..progress }),
             )
             .await;
-        } else if is_complete && survey.has_outgrown_source(&layout) {
+        } else if is_complete && (survey.has_outgrown_source(&layout) || must_yield_space) {
             let _ = propose(admin, stream, MoveChange::Restart(progress)).await;
         } else if is_complete && progress != recorded {
             let _ = propose(admin, stream, MoveChange::RecordProgress(progress)).await;

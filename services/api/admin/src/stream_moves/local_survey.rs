@@ -3,6 +3,7 @@
 use futures::future::try_join_all;
 use meridian_coordination::content_key::{CONTENT_KEY_ROW_PREFIX, ContentKey, content_key_prefix};
 use meridian_reads::local_replicas::run_blocking;
+use meridian_region::diverged_shards;
 use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, copy_fence_row, move_fence_rows};
 use meridian_types::{ShardId, StreamId, TenantId};
@@ -38,7 +39,11 @@ pub(super) async fn survey_led_shards(
         && let Ok(free_bytes) = admin.shard_host().free_bytes()
     {
         let free_bytes = if admin.shard_host().is_disk_full() { 0 } else { free_bytes };
-        let hosted = layout.target_shards.iter().filter(|shard| admin.shard_host().get(**shard).is_some());
+        let (placement, node) = (admin.region().placement(), admin.local_node().node);
+        let hosted = layout
+            .target_shards
+            .iter()
+            .filter(|shard| placement.shard(**shard).is_some_and(|row| row.involves_node(node)));
         (result.hosted_shards, result.free_bytes) =
             (hosted.map(|shard| v1::ShardRef::from(*shard)).collect(), free_bytes);
     }
@@ -110,7 +115,16 @@ async fn fence(admin: &Admin, shard: ShardId, stream: StreamId, revision: u64) -
 /// Returns why the writes must not leave `sources` now, or an empty string.
 async fn find_obstacle(admin: &Admin, layout: &MoveLayout, sources: &[ShardId]) -> Result<String, ApiError> {
     let (catalog, local) = (&layout.catalog, admin.shard_host().local_origin());
+    let diverged = diverged_shards(admin.region());
     for &shard in sources {
+        // The comparison misses diverged events that are evicted or compacted, and a repair ignores a replaced copy.
+        if diverged.contains(&shard) && !catalog.shard_has_ended(shard) {
+            return Ok(format!(
+                "the mirror of shard {} in region {} has diverged; run `meridian shard repair`",
+                catalog.shard_name(shard),
+                admin.local_node().region
+            ));
+        }
         // A complete shard stays complete, so the switch need not ask all nodes again.
         if layout.switch_revision.is_none()
             && shard.origin.is_past(local)

@@ -18,7 +18,7 @@ use super::layout::{LaneRoute, MoveLayout, blocked, lag_obstacle, parse_shard};
 use super::rules::required_free_bytes;
 use super::step_io::{row_to_wire, rows_from_wire};
 use super::steps::call;
-use super::tier_fill::max_filled_bytes;
+use super::tier_fill::{max_filled_bytes, unfilled_bytes};
 use crate::admin::Admin;
 use crate::stream_message::region_name;
 
@@ -142,7 +142,10 @@ impl Survey {
     pub fn check_free_space(&self, layout: &MoveLayout) -> Result<(), ApiError> {
         let is_short = |disk: &&NodeDisk| {
             let uncopied = disk.lanes(layout).into_iter().map(|lane| {
-                self.source_bytes(layout, lane).saturating_sub(self.copy_bytes(disk.region, lane))
+                let copy_end = self.copies.get(&(disk.region, lane)).map_or(0, |copy| copy.end);
+                let on_disk =
+                    self.source_bytes(layout, lane).saturating_sub(self.copy_bytes(disk.region, lane));
+                on_disk.max(unfilled_bytes(layout, lane, copy_end))
             });
             disk.free_bytes < required_free_bytes(uncopied.sum())
         };

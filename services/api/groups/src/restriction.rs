@@ -12,7 +12,7 @@ use meridian_reads::residency::{stores_stream, stores_tenant};
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_shard::ShardHandle;
 use meridian_storage::StateRow;
-use meridian_types::{RegionId, ShardId, ShardNo, StreamId};
+use meridian_types::{RegionId, Seq, ShardId, ShardNo, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{Instant, sleep};
 
@@ -90,7 +90,13 @@ fn required_markers(
 async fn read_marker(manager: &GroupManager, shard: ShardId) -> Result<u64, ApiError> {
     let query =
         StateRowQuery { key_prefix: REWRITE_MARKER_KEY.to_vec(), after_key: None, max_rows_per_shard: 1 };
-    let pages = if manager.shard_host().get(shard).is_some() {
+    // A replica that has moved to another node gets no marker. It is empty once this node has deleted it.
+    let has_replica = manager
+        .shard_host()
+        .get(shard)
+        .is_some_and(|replica| replica.progress().applied_seq > Seq::ZERO)
+        || manager.region().readable_replicas(shard).replica_set_members.contains(&manager.local_node().node);
+    let pages = if has_replica {
         manager.reads().read_local_rows(vec![shard], query).await?
     } else {
         Box::pin(manager.reads().read_rows(vec![shard], &query)).await?

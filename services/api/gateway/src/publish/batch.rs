@@ -455,7 +455,7 @@ impl Gateway {
     }
 
     /// Queues a batch at its shard's leader. If there is no leader, retries for up to `ELECTION_WAIT_TIMEOUT`, so that most
-    /// clients never notice a short election. A switch to other shards extends the wait.
+    /// clients never notice a short election. A conversion or a switch to other shards extends the wait.
     ///
     /// # Errors
     /// After any error, the batch is neither queued nor stored.
@@ -467,8 +467,9 @@ impl Gateway {
                 Err(EnqueueError::Rejected(error)) => return Err(error),
                 Err(EnqueueError::NoLeader(returned_batch)) => batch = *returned_batch,
             }
-            let (stream, now) = (batch.publish_request.stream, Instant::now());
-            if self.catalog().state().moves().is_switching(stream) {
+            let (catalog, stream, now) =
+                (self.catalog().state(), batch.publish_request.stream, Instant::now());
+            if catalog.moves().is_switching(stream) || catalog.homes().pending_conversion(stream).is_some() {
                 election_deadline = (now + ELECTION_WAIT_TIMEOUT).min(batch.started_at + SWITCH_WAIT_TIMEOUT);
             }
             if now >= election_deadline.min(batch.deadline) {

@@ -520,6 +520,9 @@ impl LeaderWaitQueues {
 
     /// Joins the end of a partition's queue, and returns the new place in the queue.
     fn push(&mut self, partition: QueueKey) -> PlaceInLeaderQueue {
+        if self.0.len() == self.0.capacity() {
+            self.0.retain(|_, last| last.try_recv() == Err(oneshot::error::TryRecvError::Empty));
+        }
         let (successor, released) = oneshot::channel();
         PlaceInLeaderQueue { predecessor: self.0.insert(partition, released), _successor: successor }
     }

@@ -85,7 +85,7 @@ fn shard_set_with_active_regions(
             (Some(ShardSetMembership::Erasing | ShardSetMembership::Erased), true) => {
                 let remedy = match is_stored_nowhere(catalog, set) {
                     true => "delete the lost streams first",
-                    false => "copy the events to a new stream",
+                    false => "run `meridian upgrade finalize` first",
                 };
                 return Err(shard_set_error(format!(
                     "region {} was removed from {subject} and cannot be added again; list the regions without it, or \
@@ -183,8 +183,7 @@ pub(super) fn update_stream_shard_set(
         };
         return Err(shard_set_error(format!(
             "cannot change the regions or priority of stream {name}: it was created without either, so it shares its \
-             shards with other streams. Create a new stream with `--regions` or `--priority`, and copy the \
-             events{tenant_hint}"
+             shards with other streams. Run `meridian upgrade finalize` first, so that it can move{tenant_hint}"
         )));
     };
     let streams: Vec<Arc<StreamRow>> = ids.iter().filter_map(|id| catalog.stream(*id).cloned()).collect();
@@ -250,8 +249,8 @@ pub(super) fn restrict_tenant(
         }
         if catalog.stream_count(tenant) > 0 {
             let message = format!(
-                "cannot restrict tenant {} to regions: it already has streams. Create a new tenant with `--regions`, \
-                 or delete the streams first",
+                "cannot restrict tenant {} to regions: it already has streams. Run `meridian upgrade finalize` first, \
+                 so that they can move",
                 row.name
             );
             return Err(catalog_error(Code::TenantInUse, message));

@@ -92,7 +92,7 @@ impl CheckpointBatch {
                     if frame.header.kind != FrameKind::Events {
                         continue;
                     }
-                    (u64::from(frame.header.event_count), u64::from(frame.header.original().payload_len))
+                    (u64::from(frame.header.event_count), u64::from(frame.header.original().payload_bytes()))
                 }
                 CheckpointBatchItem::Checkpoint(run) => {
                     index.apply(self.shard, &std::mem::take(&mut frames))?;

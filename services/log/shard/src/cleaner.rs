@@ -332,10 +332,11 @@ impl VolumeCleaner {
             let (lane, state) = row?;
             live_bytes += state.total_bytes.saturating_sub(state.dropped_bytes);
             if reader.is_discarded(lane) {
-                if self.erased_copy_ends.insert(lane, state.end_offset) != Some(state.end_offset) {
-                    reader.index().erase_lane_metadata(lane)?;
+                if self.erased_copy_ends.get(&lane) != Some(&state.end_offset)
+                    || state.start_offset < state.end_offset
+                {
+                    discarded.push((lane, state.end_offset));
                 }
-                discarded.extend((state.start_offset < state.end_offset).then_some((lane, state.end_offset)));
                 continue;
             }
             if state.start_offset == state.end_offset {
@@ -374,6 +375,8 @@ impl VolumeCleaner {
         for (lane, end) in discarded {
             live_bytes =
                 live_bytes.saturating_sub(trim_lane_before(&self.reader, lane, end, now)?.removed_bytes);
+            reader.index().erase_lane_metadata(lane)?;
+            self.erased_copy_ends.insert(lane, end);
         }
         for (lane, new_start) in new_starts {
             let trim_result = trim_lane_before(&self.reader, lane, new_start, now)?;

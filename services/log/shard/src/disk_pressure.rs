@@ -6,8 +6,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+use meridian_storage::WriterHandle;
 use meridian_storage::index::{IndexError, LaneState, TrimResult};
-use meridian_storage::{FRAME_HEADER_BYTES, WriterHandle};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 
@@ -359,7 +359,7 @@ impl DiskPressureHandler {
                 break;
             }
             bytes += u64::from(frame.location.len);
-            payload_bytes += u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64);
+            payload_bytes += u64::from(frame.payload_bytes());
             chunk_end = Some((frame.next_offset(), frame.seq, payload_bytes));
         }
         Ok(chunk_end)

@@ -28,7 +28,7 @@ impl ShardLanesSummary {
             frames.iter().map(|frame| &frame.header).filter(|header| header.kind == FrameKind::Events)
         {
             self.totals.event_count += u64::from(header.event_count);
-            self.totals.payload_bytes += u64::from(header.original().payload_len);
+            self.totals.payload_bytes += u64::from(header.original().payload_bytes());
         }
     }
 

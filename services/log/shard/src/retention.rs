@@ -11,9 +11,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_storage::FrameHeader;
 use meridian_storage::index::{DeadBytes, LaneState};
 use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
-use meridian_storage::{FRAME_HEADER_BYTES, FrameHeader};
 use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, StreamId, Timestamp};
@@ -222,8 +222,7 @@ pub fn start_offset_for_size_limit(
             break;
         }
         for frame in indexed_frames {
-            let remaining_bytes = stored_bytes
-                .saturating_sub(u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64));
+            let remaining_bytes = stored_bytes.saturating_sub(u64::from(frame.payload_bytes()));
             if remaining_bytes < retained_bytes {
                 return Ok(start);
             }
@@ -302,7 +301,7 @@ impl LogReader {
         while from < end {
             let frames = self.index().read_lane(lane, from, FRAMES_PER_PAGE)?;
             for frame in frames.iter().take_while(|frame| frame.base_offset < end) {
-                bytes += u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64);
+                bytes += u64::from(frame.payload_bytes());
             }
             from = frames.last().map_or(end, |frame| frame.next_offset());
         }

@@ -613,7 +613,7 @@ impl ShardTaskState {
             let header = frame.index_update.header;
             if header.kind == FrameKind::Events {
                 self.task.totals.event_count += u64::from(header.event_count);
-                self.task.totals.payload_bytes += u64::from(header.original().payload_len);
+                self.task.totals.payload_bytes += u64::from(header.original().payload_bytes());
             }
             self.applied_hlc = header.hlc;
         }

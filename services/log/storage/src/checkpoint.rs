@@ -342,7 +342,7 @@ impl DroppedFrameRun {
             deleted_end: header.next_offset(),
             end_offset: header.next_offset(),
             event_count: u64::from(header.event_count),
-            payload_bytes: if header.is_gap() { 0 } else { u64::from(header.original().payload_len) },
+            payload_bytes: u64::from(header.original().payload_bytes()),
             last_hlc: header.received_hlc(),
             last_timestamp: timestamp,
         };

@@ -53,7 +53,7 @@ pub const FRAME_VERSION: u8 = 1;
 const EXTENDED_FRAME_VERSION: u8 = 2;
 const COMPACTED_FRAME_VERSION: u8 = 3;
 const COPIED_FRAME_VERSION: u8 = 4;
-const COPIED_EXTENSION_BYTES: usize = 40;
+pub(crate) const COPIED_EXTENSION_BYTES: usize = 40;
 const EXTENSION_BYTES: usize = 16;
 const COMPACTED_EXTENSION_BYTES: usize = 24;
 
@@ -304,6 +304,11 @@ impl FrameHeader {
     /// Whether a stream's move has written the frame.
     pub fn is_copied(&self) -> bool {
         self.extension.source.is_some()
+    }
+
+    /// The bytes that count towards size limits, quotas and bills. A move must not increase them.
+    pub fn payload_bytes(&self) -> u32 {
+        self.payload_len.saturating_sub(if self.is_copied() { COPIED_EXTENSION_BYTES as u32 } else { 0 })
     }
 
     /// See [`CopySource::is_gap`]. Reads by lane never return such a frame.

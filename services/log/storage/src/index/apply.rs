@@ -213,21 +213,28 @@ impl<'a> FrameApplier<'a> {
         let compacted_len = std::mem::take(&mut state.trailing_hole_len);
         let hole_len = hole_len + compacted_len.min(state.end_offset.0 - state.start_offset.0);
         let entry = LaneFrameEntry { event_count, seq, location: frame.location };
+        let is_copied = header.is_copied();
         let follows_gap = std::mem::replace(ends_in_gap, header.is_gap());
         match rows.last_mut() {
             // The frame of a gap stays live until the events before it are deleted.
-            _ if header.is_gap() && !state.is_empty() => {
-                state.dropped_bytes = state.dropped_bytes.saturating_add(u64::from(header.payload_len));
-            }
+            _ if header.is_gap() && !state.is_empty() => {}
             _ if !is_readable => {
                 state.start_offset = end_offset;
-                state.dropped_bytes = state.dropped_bytes.saturating_add(u64::from(header.payload_len));
+                state.dropped_bytes = state.dropped_bytes.saturating_add(u64::from(header.payload_bytes()));
                 self.deleted_frames.push(frame.location);
             }
-            Some((_, row)) if hole_len == 0 && !follows_gap && row.frames.len() < MAX_FRAMES_PER_ROW => {
+            Some((_, row))
+                if hole_len == 0
+                    && !follows_gap
+                    && row.is_copied == is_copied
+                    && row.frames.len() < MAX_FRAMES_PER_ROW =>
+            {
                 row.frames.push(entry)
             }
-            _ => rows.push((base, LaneFramesRow { shard_no: self.shard.no, hole_len, frames: vec![entry] })),
+            _ => rows.push((
+                base,
+                LaneFramesRow { shard_no: self.shard.no, hole_len, is_copied, frames: vec![entry] },
+            )),
         }
         // Index a batch by time only if it raises the lane's maximum timestamp. A time lookup returns the first batch
         // at or after a given time, so it never returns any other batch.
@@ -244,9 +251,9 @@ impl<'a> FrameApplier<'a> {
         state.last_hlc =
             if header.is_gap() { state.last_hlc.max(header.received_hlc()) } else { header.received_hlc() };
         state.last_batch_max_timestamp = frame.max_timestamp;
-        let original_len = header.original().payload_len;
+        let original_len = header.original().payload_bytes();
         state.total_bytes = state.total_bytes.saturating_add(u64::from(original_len));
-        state.record_resized_frame(original_len, header.payload_len);
+        state.record_resized_frame(original_len, header.payload_bytes());
         state.total_events = state.total_events.saturating_add(u64::from(event_count));
         Ok(is_readable)
     }

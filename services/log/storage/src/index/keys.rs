@@ -15,7 +15,8 @@
 //!                                     v 3 ‖ last seq u64 ‖ checkpoint location
 //! offsets    lane ‖ base offset u64   v ‖ shard number u16 ‖ count u16
 //!                                     ‖ count × (events u32 ‖ seq u64 ‖ location)
-//!                                     ‖ length of the hole before the first frame u64, if not 0
+//!                                     ‖ length of the hole before the first frame u64, if not 0 or copied
+//!                                     ‖ 1 u16, if a move has copied the frames
 //! times      lane ‖ timestamp u64     v ‖ base offset u64
 //! lanes      lane                     v ‖ shard number u16 ‖ tenant u32 ‖ start u64 ‖ end u64
 //!                                     ‖ last hlc u64 ‖ last timestamp u64 ‖ max timestamp u64

@@ -14,7 +14,7 @@ use super::rows::{IndexRow, LaneFramesRow, LaneRow, TimeIndexRow};
 use super::transactions::{OpenTransaction, OpenTransactionsRow, read_open_transactions};
 use super::typed::{frames_in_row, lock_stripe_index};
 use super::{Index, IndexError, KeyRange, KvBatch, LaneState, MetadataRowKind, ScanDirection};
-use crate::{DroppedFrameRun, FRAME_HEADER_BYTES, FrameHeader, FrameLocation};
+use crate::{DroppedFrameRun, FrameHeader, FrameLocation};
 
 const ROWS_PER_SCAN: usize = 1024;
 
@@ -138,13 +138,11 @@ impl LaneEdit {
                 match parts.last_mut() {
                     _ if self.removed_seqs.contains(&frame.seq) => {
                         hole = Some(previous_end..frame.next_offset());
-                        self.resized_frames.push((frame.location.len, FRAME_HEADER_BYTES as u32));
+                        self.resized_frames.push((frame.payload_bytes(), 0));
                     }
                     Some((_, part)) if hole_len == 0 => part.frames.push(*entry),
-                    _ => parts.push((
-                        frame.base_offset,
-                        LaneFramesRow { shard_no: row.shard_no, hole_len, frames: vec![*entry] },
-                    )),
+                    _ => parts
+                        .push((frame.base_offset, LaneFramesRow { hole_len, frames: vec![*entry], ..*row })),
                 }
             }
             if parts.first().is_none_or(|(offset, _)| *offset != first_offset) {
@@ -251,10 +249,7 @@ impl Index {
             frames.retain(|frame| frame.base_offset < counted.end_offset);
             let Some(last) = frames.last() else { break };
             next_offset = last.next_offset();
-            retained_bytes += frames
-                .iter()
-                .map(|frame| u64::from(frame.location.len).saturating_sub(FRAME_HEADER_BYTES as u64))
-                .sum::<u64>();
+            retained_bytes += frames.iter().map(|frame| u64::from(frame.payload_bytes())).sum::<u64>();
         }
         let mut cache = self.row_cache_stripes[lock_stripe_index(counted.shard)].lock();
         let dropped_bytes = counted.total_bytes.saturating_sub(retained_bytes);

@@ -95,6 +95,8 @@ pub(super) struct LaneFramesRow {
     pub shard_no: ShardNo,
     /// The number of unused offsets before the first frame.
     pub hole_len: u64,
+    /// Whether a stream's move has written the frames.
+    pub is_copied: bool,
     pub frames: Vec<LaneFrameEntry>,
 }
 
@@ -381,8 +383,11 @@ impl IndexRow for LaneFramesRow {
             out.extend_from_slice(&frame.seq.0.to_le_bytes());
             encode_location(&frame.location, out);
         }
-        if self.hole_len > 0 {
+        if self.hole_len > 0 || self.is_copied {
             out.extend_from_slice(&self.hole_len.to_le_bytes());
+        }
+        if self.is_copied {
+            out.extend_from_slice(&1_u16.to_le_bytes());
         }
     }
 
@@ -398,8 +403,12 @@ impl IndexRow for LaneFramesRow {
             })
         };
         let frames = (0..batch_count).map(frame).collect::<Result<_, RowError>>()?;
-        let hole_len = if fields.0.len() == 8 { fields.read_u64()? } else { 0 };
-        Ok(Self { shard_no, hole_len, frames })
+        let is_copied = fields.0.len() == 10;
+        let hole_len = if is_copied || fields.0.len() == 8 { fields.read_u64()? } else { 0 };
+        if is_copied && fields.read_u16()? != 1 {
+            return Err(RowError::InvalidValue("unknown frame flags"));
+        }
+        Ok(Self { shard_no, hole_len, is_copied, frames })
     }
 
     fn decode_other_version(version: u8, fields: &mut FieldReader<'_>) -> Result<Self, RowError> {
@@ -410,6 +419,7 @@ impl IndexRow for LaneFramesRow {
         Ok(Self {
             shard_no,
             hole_len: 0,
+            is_copied: false,
             frames: vec![LaneFrameEntry {
                 event_count,
                 seq: Seq(fields.read_u64()?),
@@ -624,9 +634,18 @@ mod tests {
             &format!("02 4000 {}", location_hex.repeat(MAX_FRAMES_PER_ROW)),
         );
         assert_golden(
-            LaneFramesRow { shard_no: ShardNo(0x5566), hole_len: 0, frames: vec![FRAME, FRAME] },
+            LaneFramesRow {
+                shard_no: ShardNo(0x5566),
+                hole_len: 0,
+                is_copied: false,
+                frames: vec![FRAME, FRAME],
+            },
             &format!("02 6655 0200 {}", format!("44000000 7700000000000000 {location_hex}").repeat(2)),
         );
+        let copied =
+            LaneFramesRow { shard_no: ShardNo(0x5566), hole_len: 0, is_copied: true, frames: vec![FRAME] };
+        assert!(copied.encode().ends_with(&[0x33, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0]));
+        assert_eq!(LaneFramesRow::decode(&copied.encode()), Ok(copied));
         assert_golden(TimeIndexRow(Offset(0x88)), "01 8800000000000000");
         assert_golden(
             lane(),
@@ -666,7 +685,7 @@ mod tests {
         let frames = vec![FRAME];
         assert_eq!(
             LaneFramesRow::decode(&offset),
-            Ok(LaneFramesRow { shard_no: ShardNo(0x5566), hole_len: 0, frames })
+            Ok(LaneFramesRow { shard_no: ShardNo(0x5566), hole_len: 0, is_copied: false, frames })
         );
         for (value, is_offsets_row) in [(&location, false), (&offset, true)] {
             for len in 0..value.len() {
@@ -682,8 +701,12 @@ mod tests {
     #[test]
     fn rejects_invalid_values() {
         let empty_frame = LaneFrameEntry { event_count: 0, ..FRAME };
-        let row_with_empty_frame =
-            LaneFramesRow { shard_no: ShardNo(0), hole_len: 0, frames: vec![FRAME, empty_frame] };
+        let row_with_empty_frame = LaneFramesRow {
+            shard_no: ShardNo(0),
+            hole_len: 0,
+            is_copied: false,
+            frames: vec![FRAME, empty_frame],
+        };
         assert!(matches!(
             LaneFramesRow::decode(&row_with_empty_frame.encode()),
             Err(RowError::InvalidValue(_))

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::checkpoint::DroppedFrameRunEnd;
 use crate::disk::Disk;
-use crate::{DroppedFrameRun, FRAME_HEADER_BYTES, FrameHeader, FrameKind, FrameLocation};
+use crate::{DroppedFrameRun, FrameHeader, FrameKind, FrameLocation};
 
 /// Maximum number of rows that one trim step processes.
 const MAX_ROWS_PER_TRIM_STEP: usize = 256;
@@ -192,7 +192,7 @@ impl Index {
                 let frame_bytes = u64::from(frame.location.len);
                 *dead_bytes.entry(frame.location.file_number).or_default() += frame_bytes;
                 trim_result.removed_events += u64::from(frame.event_count);
-                trim_result.removed_bytes += frame_bytes.saturating_sub(FRAME_HEADER_BYTES as u64);
+                trim_result.removed_bytes += u64::from(frame.payload_bytes());
             }
             state.start_offset = last_removed.next_offset();
             batch.delete(LaneFramesRow::COLUMN_FAMILY, keys::lane_offset_key(lane, first_offset));
@@ -200,6 +200,7 @@ impl Index {
                 let remaining_row = LaneFramesRow {
                     shard_no: row.shard_no,
                     hole_len: 0,
+                    is_copied: row.is_copied,
                     frames: row.frames[removed_frames.len()..].to_vec(),
                 };
                 batch.put(

@@ -27,6 +27,7 @@ use super::{
     IndexError, KeyRange, KeyValueStore, KvBatch, KvError, LaneState, LastAppliedFrame, ProducerState,
     RowError, ScanDirection, UsageRow,
 };
+use crate::frame::{COPIED_EXTENSION_BYTES, FRAME_HEADER_BYTES};
 use crate::partition_barrier::BarrierRowKind;
 use crate::{FrameHeader, FrameKind, FrameLocation};
 
@@ -73,9 +74,17 @@ pub struct IndexedFrame {
     pub shard: ShardId,
     pub seq: Seq,
     pub location: FrameLocation,
+    /// Whether a stream's move has written the frame.
+    pub is_copied: bool,
 }
 
 impl IndexedFrame {
+    /// See [`FrameHeader::payload_bytes`].
+    pub fn payload_bytes(&self) -> u32 {
+        let header_bytes = FRAME_HEADER_BYTES + if self.is_copied { COPIED_EXTENSION_BYTES } else { 0 };
+        self.location.len.saturating_sub(header_bytes as u32)
+    }
+
     /// Returns the offset after the frame's last event.
     pub fn next_offset(&self) -> Offset {
         Offset(self.base_offset.0.saturating_add(u64::from(self.event_count)))
@@ -615,6 +624,7 @@ pub(super) fn frames_in_row(
             shard,
             seq: frame.seq,
             location: frame.location,
+            is_copied: row.is_copied,
         };
         *next_offset = indexed_frame.next_offset();
         Some(indexed_frame)

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use meridian_shard::{
     CleanerConfig, DiskFullPolicy, LaneRetention, RetentionLookup, ShardElectionResult, ShardPlacementView,
-    ShardPublishRequest, SingleNodePlacement,
+    ShardPublishRequest, SingleNodePlacement, start_offset_for_size_limit,
 };
 use meridian_storage::index::MemoryKeyValueStore;
 use meridian_storage::{Frame, FrameHeader, PowerLossMode};
-use meridian_types::{Cursor, Lane, LeaderEpoch, LogEnd, Offset, ProducerId, ShardId, StreamId};
+use meridian_types::{Cursor, Lane, LeaderEpoch, LogEnd, Offset, ProducerId, ShardId, StreamId, Timestamp};
 
 use super::{MovedPlacement, applied, copy, fill_source, lane_and_copy, run, stored_frames};
 use crate::cleaner::clean_until;
@@ -77,6 +77,35 @@ fn trims_apply_to_a_copy_at_once_and_limits_after_the_switch() {
             [start_of(process, lane), start_of(process, stored)] == [20, 18]
         })
         .await;
+    });
+}
+
+#[test]
+fn copy_counts_as_many_bytes_as_its_source() {
+    let (mut node, (lane, stored)) = (SimNode::new(2), lane_and_copy());
+    let batch_bytes = run(&mut node, async |process, [target, source]| {
+        let frames = fill_source(process, &source).await;
+        copy(&target, stored, &frames).await.unwrap();
+        let [source, copy] = [lane, stored].map(|lane| process.index.lane_state(lane).unwrap().unwrap());
+        assert_eq!(copy.total_bytes, source.total_bytes);
+        frames[9].payload.len() as u64
+    });
+    node.placement = |sole| Arc::new(MovedPlacement(sole));
+    run(&mut node, async |_, [target, _]| {
+        target.publish(build_publish(lane.partition, 20, 2, 1_000)).await.unwrap();
+    });
+    // The replay applies the copied frames together with the new one.
+    run(&mut node, async |process, _| {
+        for (limit, start, batches) in [(3 * batch_bytes + 1, 14, 4), (batch_bytes, 20, 1), (0, 22, 0)] {
+            let state = process.index.lane_state(stored).unwrap().unwrap();
+            let new_start = start_offset_for_size_limit(&process.host.reader(), lane, &state, limit).unwrap();
+            process.index.trim(stored, new_start, Timestamp(1)).unwrap();
+            let state = process.index.lane_state(stored).unwrap().unwrap();
+            assert_eq!(
+                (state.start_offset.0, state.total_bytes - state.dropped_bytes),
+                (start, batches * batch_bytes)
+            );
+        }
     });
 }
 

@@ -246,6 +246,7 @@ pub fn applied_mark_of(frame: &FrameIndexUpdate) -> LastAppliedFrame {
 
 fn indexed_frame(frame: &FrameIndexUpdate) -> IndexedFrame {
     IndexedFrame {
+        is_copied: frame.header.is_copied(),
         previous_end: frame.header.previous_end(),
         base_offset: frame.header.base_offset,
         event_count: frame.header.event_count,

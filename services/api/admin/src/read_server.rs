@@ -27,6 +27,7 @@ use crate::homes::cut::local_fenced_end_offsets;
 use crate::stream_moves::steps::handle_step;
 use crate::stream_restore::lane_ends::local_settled_extents;
 use meridian_gateway::publish::forwarded::{MAX_PENDING_FORWARDED_BATCHES, store_forwarded_batches};
+use meridian_groups::content_keys::may_store_key;
 use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
@@ -591,11 +592,10 @@ impl v1::read_service_server::ReadService for ReadServer {
         if state.node(node).is_some_and(|row| !stores_tenant(&state, row.region, TenantId(request.tenant))) {
             return Err(region_may_not_store_error(node).into());
         }
-        // An excluded region must not choose the key that hides a stream's content from it.
         let stream = StreamId(request.stream_id);
-        if matches!(request.ask, Some(v1::ask_group_request::Ask::ContentKey(_)))
+        if let Some(v1::ask_group_request::Ask::ContentKey(key)) = &request.ask
             && !is_same_region
-            && !state.node(node).is_some_and(|row| may_send_stream_to_region(&state, row.region, stream))
+            && !state.node(node).is_some_and(|row| may_store_key(&state, row.region, stream, key))
         {
             return Err(region_may_not_store_error(node).into());
         }

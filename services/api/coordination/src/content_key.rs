@@ -17,6 +17,8 @@ use meridian_wire::{Message as _, v1};
 
 pub const CONTENT_KEY_ROW_PREFIX: [u8; 1] = [8];
 const KEY_ID_BYTES: usize = 8;
+/// Starts the ID of an excluded region's key, whose row therefore follows those of the stream's other keys.
+const DECRYPT_ONLY_ID_PREFIX: [u8; 4] = [0xFF; 4];
 const TAG_BYTES: usize = 16;
 /// A note's ciphertext ends with this much of its SHA-256 hash. That distinguishes it, without the key, from a client's
 /// unencrypted metadata that starts with the marker.
@@ -72,6 +74,17 @@ impl ContentKey {
     /// Both arguments must be random.
     pub fn new(id: [u8; KEY_ID_BYTES], secret: [u8; 32]) -> Self {
         Self { id: ContentKeyId(id), secret }
+    }
+
+    /// Creates the key with which an excluded region encrypts its old content. Both arguments must be random.
+    pub fn for_excluded_region(mut id: [u8; KEY_ID_BYTES], secret: [u8; 32]) -> Self {
+        id[..DECRYPT_ONLY_ID_PREFIX.len()].copy_from_slice(&DECRYPT_ONLY_ID_PREFIX);
+        Self::new(id, secret)
+    }
+
+    /// Whether an excluded region may know the key, so that the stream's regions must not encrypt with it.
+    pub fn is_decrypt_only(&self) -> bool {
+        self.id.0.starts_with(&DECRYPT_ONLY_ID_PREFIX)
     }
 
     pub fn from_row_value(value: &[u8]) -> Option<Self> {
@@ -220,6 +233,15 @@ mod tests {
         );
         key.decrypt_jobs(&mut page);
         assert_eq!(page, original);
+    }
+
+    #[test]
+    fn key_of_an_excluded_region_is_decrypt_only_and_sorts_last() {
+        let row = ContentKey::for_excluded_region([0; 8], [2; 32]).to_row(StreamId(5));
+        assert!(
+            ContentKey::from_row_value(&row.value).unwrap().is_decrypt_only() && !key().is_decrypt_only()
+        );
+        assert!(row.key > key().to_row(StreamId(5)).key);
     }
 
     #[test]

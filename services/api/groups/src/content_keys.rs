@@ -22,7 +22,7 @@ use meridian_coordination::unencrypted::{content_row_prefixes, has_unencrypted_c
 use meridian_metadata::catalog::{Catalog, FeatureLevel, ShardSetMembership, StreamRow};
 use meridian_reads::generations::{ReadGeneration, moved_error};
 use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, scan_rows_on};
-use meridian_reads::residency::{first_shard_in_range, stores_stream};
+use meridian_reads::residency::{first_shard_in_range, may_send_stream_to_region, stores_stream};
 use meridian_reads::state_rows::{RowsByShard, StateRowQuery};
 use meridian_storage::StateRow;
 use meridian_types::{RegionId, ShardId, ShardNo, StreamId};
@@ -58,6 +58,22 @@ fn first_key(rows: RowsByShard) -> Option<ContentKey> {
     rows.into_iter().flat_map(|(_, rows)| rows).find_map(|row| ContentKey::from_row_value(&row.value))
 }
 
+fn first_encryption_key(rows: RowsByShard) -> Option<ContentKey> {
+    let rows = rows.into_iter().flat_map(|(_, rows)| rows);
+    rows.filter_map(|row| ContentKey::from_row_value(&row.value)).find(|key| !key.is_decrypt_only())
+}
+
+/// Whether another region may store a key for a stream. An excluded region must not choose the key that hides the
+/// stream's content from it, so it may only hand over that of its old content, during its cleanup.
+pub fn may_store_key(catalog: &Catalog, sender: RegionId, stream: StreamId, row_value: &[u8]) -> bool {
+    let is_cleaning_up = catalog
+        .moves()
+        .cleanup(stream)
+        .is_some_and(|row| row.excluded_regions.contains(&u32::from(sender.0)));
+    may_send_stream_to_region(catalog, sender, stream)
+        || (is_cleaning_up && ContentKey::from_row_value(row_value).is_some_and(|key| key.is_decrypt_only()))
+}
+
 /// Returns the row value of a key in the coordinator's shard, after creating one if necessary. Concurrent calls can
 /// create several keys, which are all valid. Unless `copy` is empty, stores and returns that key instead.
 pub(crate) async fn handle_content_key_request(
@@ -70,7 +86,7 @@ pub(crate) async fn handle_content_key_request(
     let (row, is_copied) = if copy.is_empty() {
         wait_until_commits_applied(&coordinator.shard_leader).await?;
         let query = key_query(content_key_prefix(id.stream));
-        if let Some(key) = first_key(manager.reads().read_local_rows(vec![shard], query).await?) {
+        if let Some(key) = first_encryption_key(manager.reads().read_local_rows(vec![shard], query).await?) {
             return Ok(key.to_row(id.stream).value);
         }
         let row = ContentKey::new(rand::random(), rand::random()).to_row(id.stream);
@@ -163,9 +179,9 @@ pub(crate) fn encryption_key<'a>(
         }
         manager.check_stores_stream(stream)?;
         let query = key_query(content_key_prefix(id.stream));
-        if let Some(key) =
-            first_key(Box::pin(manager.reads().read_rows(key_shards(manager, stream), &query)).await?)
-        {
+        if let Some(key) = first_encryption_key(
+            Box::pin(manager.reads().read_rows(key_shards(manager, stream), &query)).await?,
+        ) {
             return Ok(Some(key));
         }
         let key = match manager.call_coordinator(id, Vec::new(), Ask::ContentKey(Bytes::new())).await? {

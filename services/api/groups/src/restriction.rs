@@ -175,7 +175,7 @@ async fn rewrite_key(
     if manager.check_stores_stream(row).is_ok() {
         return encryption_key(manager, &id).await?.ok_or_else(not_leader_error);
     }
-    let key = ContentKey::new(rand::random(), rand::random());
+    let key = ContentKey::for_excluded_region(rand::random(), rand::random());
     let shard = ShardId { origin: manager.shard_host().local_origin(), no: row.first_shard() };
     let is_stored = Box::pin(copy_to_other_regions(manager, &id, shard, key.to_row(row.id).value)).await;
     if is_stored || catalog.regions_of(row).is_empty() {

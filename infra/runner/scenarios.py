@@ -64,8 +64,9 @@ SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
 NODE_SIMULATION_TESTS = "binary_id(meridian-sim-nodes::seeds)"
 COMMAND_CLUSTER_TESTS = "(binary_id(meridian-cli::cli) & test(/^secure_cluster::/))"
 FAILOVER_CLUSTER_TESTS = "(binary_id(meridian-node::api) & test(/^(survival|transaction_cuts::|failback::)/))"
+MOVE_CLUSTER_TESTS = "(binary_id(meridian-node::api) & test(/^residency::tenant_moves::/))"
 # `rust-tests` runs all other Rust tests.
-CLUSTER_TESTS = f"{COMMAND_CLUSTER_TESTS} | {FAILOVER_CLUSTER_TESTS}"
+CLUSTER_TESTS = f"{COMMAND_CLUSTER_TESTS} | {FAILOVER_CLUSTER_TESTS} | {MOVE_CLUSTER_TESTS}"
 SCENARIO_TESTS = f"({CHAOS_TESTS} | {SIMULATION_TESTS} | {NODE_SIMULATION_TESTS} | {CLUSTER_TESTS})"
 
 # A test belongs to the first part that has a prefix of its name. The last part takes all others, so none is left out.
@@ -215,6 +216,7 @@ GATE = [
 ROTATION = [
     rust_tests("command-clusters", nextest(COMMAND_CLUSTER_TESTS), covers=COMMAND),
     rust_tests("failover-clusters", nextest(FAILOVER_CLUSTER_TESTS), covers=[*SERVER, "services/node/tests/*"]),
+    rust_tests("move-clusters", nextest(MOVE_CLUSTER_TESTS), covers=[*SERVER, "services/node/tests/*"]),
     chaos("machines", "chaos/live/*", *DATA_PATH),
     chaos("storage", *DATA_PATH),
     chaos("zones", *DATA_PATH),

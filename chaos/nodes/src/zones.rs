@@ -18,7 +18,9 @@ use crate::steps;
 use crate::violation::Invariant::{ZoneLossIsSurvived, ZonesAreRepaired};
 use crate::violation::Violation;
 
-/// Every partition must accept a write within this time, during which the zone stays down.
+/// Every partition must accept a write within this time, which is shorter than the connections' keepalive timeout.
+const MAX_WRITE_PAUSE: Duration = Duration::from_secs(14);
+/// The catalog must accept a change within this time, during which the zone stays down.
 const OUTAGE_TIME: Duration = Duration::from_secs(25);
 const REPAIR_TIME_LIMIT: Duration = Duration::from_secs(90);
 /// A verdict can miss a fault for this long: the heartbeat timeout, plus the lifetime of a cached report.
@@ -184,8 +186,9 @@ impl Scenario<'_> {
             delivery.await.map_err(|error| format!("partition {partition} refuses a write: {error}"))
         });
         let partitions = async {
-            try_join_all(writes)
+            timeout(MAX_WRITE_PAUSE, try_join_all(writes))
                 .await
+                .unwrap_or_else(|_| Err(format!("a partition accepted no write for {MAX_WRITE_PAUSE:?}")))
                 .map(|_| self.context.cluster.add_to_timeline("every partition has accepted a write"))
         };
         let name = format!("zone-outage-{outage}");

@@ -23,6 +23,7 @@ mod runtime;
 mod schema_registry;
 mod storage;
 mod tiering;
+mod uncopied_events;
 mod usage_reports;
 mod volume_mark;
 mod waiting;

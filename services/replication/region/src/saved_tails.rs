@@ -27,14 +27,14 @@ impl Region {
         let _ = self.0.saved_tails.set(store);
     }
 
-    /// Returns a file in which a mirror's rewind has saved events of `stream`. If there is none, its deletion is durable.
+    /// Returns a file in which a rewind or a move has saved events of `stream`. If there is none, its deletion is durable.
     ///
     /// # Errors
     /// The node is starting, or its disk has failed.
     pub async fn find_rewound_events_file(&self, stream: StreamId) -> io::Result<Option<String>> {
         let store =
             self.0.saved_tails.get().cloned().ok_or_else(|| io::Error::other("this node is starting"))?;
-        let prefixes = ["discarded", "withheld"].map(|kind| format!("{kind}-{}-", stream.0));
+        let prefixes = ["discarded", "withheld", "uncopied"].map(|kind| format!("{kind}-{}-", stream.0));
         let find = move || -> io::Result<Option<String>> {
             let names = store.0.list()?;
             store.0.sync_dir()?;

@@ -124,7 +124,7 @@ impl<'a> Streams<'a> {
     }
 
     /// Uses a new publisher, because the rollback loses the sequence numbers of the earlier ones.
-    async fn publish_to_each_partition(&self, region: &str) -> Option<()> {
+    pub(super) async fn publish_to_each_partition(&self, region: &str) -> Option<()> {
         let writer = &self.writer;
         let publisher =
             Box::pin(writer.clients[region].publisher(&writer.stream, PublisherOptions::default())).await;

@@ -1,12 +1,15 @@
 //! Restricts streams that all three regions have written, and combines that with eviction, a rollback or backups. Every
 //! region that stores a stream must then serve all its acknowledged events.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use futures::future::join;
 use meridian_sim_hosts::control::{Fault, inject};
 use tokio::time::{sleep, timeout};
 
 use super::mirrors::{DIVERGED_WRITE_TIMEOUT, Streams};
-use super::{READ_TIMEOUT, SETTLING_TIME, operate};
+use super::{READ_TIMEOUT, SETTLING_TIME, operate, within};
 use crate::context::Context;
 use crate::moves::describe;
 use crate::plan::StreamKind;
@@ -16,6 +19,8 @@ use crate::violation::Violation;
 use crate::workloads::events::history::{History, Reading};
 use crate::workloads::events::read;
 use crate::workloads::writer::POLL_INTERVAL;
+
+const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct MovedStreams<'a> {
     context: &'a Context,
@@ -55,7 +60,10 @@ impl MovedStreams<'_> {
     async fn set_regions(&self, regions: &[&'static str]) -> Result<(), Violation> {
         for stream in self.streams.names() {
             let args = format!("stream update {stream} --regions {} --yes --wait", regions.join(","));
-            operate(self.context, Progress, &args).await?;
+            within(MOVE_TIMEOUT, self.context, Progress, &args, async {
+                operate(self.context, Progress, &args).await.map(drop)
+            })
+            .await?;
         }
         Ok(())
     }
@@ -98,12 +106,16 @@ impl MovedStreams<'_> {
         self.require_all(regions).await
     }
 
-    /// Returns the first region's node to its snapshot, and waits until it knows of the moves again.
-    async fn roll_back(&self) {
+    /// Returns the first region's node to its snapshot.
+    fn roll_back(&self) {
         let (cluster, origin) = (&self.context.cluster, &self.context.cluster.nodes[0]);
         cluster.add_to_timeline(format_args!("{} is rolled back to before the move", origin.name()));
         origin.kill();
         inject(Fault::RollBackDisk(origin.host));
+    }
+
+    async fn wait_until_moves_are_known(&self) {
+        let cluster = &self.context.cluster;
         for stream in self.streams.names() {
             while describe(cluster, self.context.tenant, stream).await.is_none_or(|row| row.shards.is_none())
             {
@@ -112,16 +124,22 @@ impl MovedStreams<'_> {
         }
     }
 
-    /// The custodian loses its copy while its only mirror is down, and writes another history.
+    /// The custodian loses its copy while its only mirror is down, and writes to the old shards and then to the new ones.
     async fn diverge_and_repair(&self) -> Result<(), Violation> {
         let (nodes, allowed) = (&self.context.cluster.nodes, &self.regions[..2]);
         inject(Fault::SnapshotDisk(nodes[0].host));
         self.move_and_compare(allowed).await?;
         self.write_and_evict(allowed).await;
-        nodes[1].holds.update(|holds| holds + 1);
-        nodes[1].kill();
+        for node in &nodes[1..] {
+            node.holds.update(|holds| holds + 1);
+            node.kill();
+        }
+        self.roll_back();
+        let _ = timeout(DIVERGED_WRITE_TIMEOUT, Box::pin(self.streams.publish_to_each_partition(allowed[0])))
+            .await;
+        nodes[2].holds.update(|holds| holds - 1);
         let write_alone = async {
-            self.roll_back().await;
+            self.wait_until_moves_are_known().await;
             self.streams.write(&allowed[..1]).await;
         };
         let _ = timeout(2 * DIVERGED_WRITE_TIMEOUT, write_alone).await;
@@ -134,16 +152,29 @@ impl MovedStreams<'_> {
         } else {
             "mirrors: repaired"
         });
+        self.publish_uncopied_events().await?;
         self.streams.write(allowed).await;
         let mut readers = self.streams.readers(allowed, "the final reader");
         self.streams.require_all(&mut readers, MirrorsAreRepaired).await?;
         let sent = self.streams.writer.sent();
         for event in readers.native.iter().flat_map(|(_, reading)| &reading.events) {
             let acknowledged = sent[event.number].acknowledged_at;
-            if let Some(at) = acknowledged.filter(|at| at.lane != event.position.lane) {
+            if let Some(at) = acknowledged.filter(|at| at.lane.origin != event.position.lane.origin) {
                 let detail = format!("event {} has moved from {at} to {}", event.number, event.position);
                 return Err(MirrorsAreRepaired.violated(detail));
             }
+        }
+        Ok(())
+    }
+
+    async fn publish_uncopied_events(&self) -> Result<(), Violation> {
+        let volume = std::fs::read_dir(format!("{}/volume", self.context.cluster.nodes[0].host));
+        let files =
+            volume.expect("the disk is accessible").flatten().map(|file| file.path().display().to_string());
+        for path in BTreeSet::from_iter(files.filter(|path| path.contains("uncopied-"))) {
+            let args = format!("publish {} --with-metadata --raw --file {path}", self.streams.writer.stream);
+            operate(self.context, Progress, &args).await?;
+            self.context.count("move: uncopied events published");
         }
         Ok(())
     }
@@ -155,7 +186,8 @@ impl MovedStreams<'_> {
         self.move_and_compare(allowed).await?;
         self.write_and_evict(allowed).await;
         if self.context.has_bucket(allowed[0]) {
-            self.roll_back().await;
+            self.roll_back();
+            self.wait_until_moves_are_known().await;
         }
         self.streams.write(allowed).await;
         self.require_all(allowed).await?;

@@ -335,7 +335,12 @@ impl VolumeCleaner {
                 if self.erased_copy_ends.get(&lane) != Some(&state.end_offset)
                     || state.start_offset < state.end_offset
                 {
-                    discarded.push((lane, state.end_offset));
+                    match reader.save_uncopied_events(lane) {
+                        Ok(()) => discarded.push((lane, state.end_offset)),
+                        Err(error) => {
+                            tracing::warn!(%lane, %error, "keeping an old copy whose last events cannot be saved")
+                        }
+                    }
                 }
                 continue;
             }

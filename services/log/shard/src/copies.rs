@@ -66,6 +66,11 @@ impl LogReader {
         })
     }
 
+    /// Must succeed before a stored lane of a replaced generation is deleted.
+    pub(crate) fn save_uncopied_events(&self, stored: Lane) -> std::io::Result<()> {
+        self.placement.as_ref().map_or(Ok(()), |placement| placement.save_uncopied_events(stored))
+    }
+
     /// Keeps the rows of active copies, under their logical lanes. `rows` and the result are sorted by lane.
     pub(crate) fn active_rows<T>(&self, mut rows: Vec<(Lane, T)>) -> Vec<(Lane, T)> {
         let Some(placement) = &self.placement else { return rows };

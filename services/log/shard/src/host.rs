@@ -642,6 +642,14 @@ impl ShardHost {
             self.shared.peers.stop_feeding(shard);
         }
         let _guard = self.cleaner_lock.lock().await;
+        let (reader, erased) = (self.reader(), shards.clone());
+        let save_events = move || {
+            reader.index().iter_lanes().try_for_each(|row| match row.map_err(io::Error::other)? {
+                (lane, state) if erased.contains(&state.shard) => reader.save_uncopied_events(lane),
+                _ => Ok(()),
+            })
+        };
+        tokio::task::spawn_blocking(save_events).await??;
         let truncations = shards.iter().map(|&shard| {
             let is_in_doubt = self.closed_shards_with_doubt_flag.lock().get(&shard) == Some(&true);
             let entries = erase::entries_to_close_log(shard, self.shared.config.boot_count, is_in_doubt);

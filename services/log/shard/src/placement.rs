@@ -65,6 +65,14 @@ pub trait ShardPlacementView: Send + Sync + 'static {
         Some(self.active_generation(lane.stream))
     }
 
+    /// Durably saves the events of a replaced stored lane that its move has not copied. Blocks.
+    ///
+    /// # Errors
+    /// The lane must not be deleted yet.
+    fn save_uncopied_events(&self, _stored: Lane) -> std::io::Result<()> {
+        Ok(())
+    }
+
     fn era(&self, _lane: Lane) -> LaneEra {
         LaneEra::default()
     }

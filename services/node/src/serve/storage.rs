@@ -33,6 +33,7 @@ use tokio::task::JoinSet;
 
 use super::Node;
 use super::error::ServeError;
+use super::uncopied_events::UncopiedEvents;
 use super::volume_mark::{run_mark_writer, store_mark};
 use crate::config::{DiskFullAction, NodeConfig};
 use crate::data_dir::DataDir;
@@ -40,7 +41,7 @@ use crate::fatal::log_and_abort;
 
 /// Tells shards what they may append, based on the catalog. Shards never elect themselves, because the region's
 /// placement group elects their leaders.
-struct CatalogBackedPlacement(CatalogHandle);
+struct CatalogBackedPlacement(CatalogHandle, UncopiedEvents);
 
 impl ShardPlacementView for CatalogBackedPlacement {
     fn try_self_election(&self, _: ShardId, _: LeaderEpoch, _: LogEnd) -> Option<ShardElectionResult> {
@@ -74,6 +75,10 @@ impl ShardPlacementView for CatalogBackedPlacement {
             catalog.stream(lane.stream).is_none() || catalog.shard_of(lane).is_none_or(|id| id == shard);
         (is_in_shard && !catalog.moves().is_switching(lane.stream))
             .then(|| catalog.active_generation(lane.stream))
+    }
+
+    fn save_uncopied_events(&self, stored: Lane) -> std::io::Result<()> {
+        self.1.save(&self.0.state(), stored)
     }
 
     fn era(&self, lane: Lane) -> LaneEra {
@@ -218,6 +223,8 @@ impl Storage {
                 .map_err(|source| ServeError::System { context, source })?;
         }
         node.region.set_saved_tails(saved_tails);
+        let uncopied_events =
+            UncopiedEvents::new(index.clone(), reader.clone(), data_dir.volume_disk.clone());
         let shard_host = ShardHost::open(
             ShardHostConfig {
                 local_node: node.local_node.node,
@@ -233,7 +240,7 @@ impl Storage {
             reader,
             writer.clone(),
             node.clock.clone(),
-            Arc::new(CatalogBackedPlacement(node.catalog.clone())),
+            Arc::new(CatalogBackedPlacement(node.catalog.clone(), uncopied_events)),
             node.region.replica_transport(),
             Arc::new(partition_count_of),
             Arc::new(is_erased),

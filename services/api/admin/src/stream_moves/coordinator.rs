@@ -1,13 +1,13 @@
 //! Drives each move from the placement leader of one of the target's regions. Any region ends a switch that takes too long.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::try_join;
 use meridian_metadata::catalog::{CatalogChange, MoveChange, MovePhase, check_may_switch, log_ends_to_wire};
+use meridian_types::StreamId;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -99,7 +99,7 @@ async fn run_task(admin: Admin, stream: StreamId, task: Task) -> (StreamId, Task
         Task::WatchSwitch { revision } => {
             sleep(ABANDONED_SWITCH_TIMEOUT).await;
             let end =
-                v1::CatalogEndSwitch { revision, failure: TIMEOUT_FAILURE.to_owned(), log_ends: Vec::new() };
+                v1::CatalogEndSwitch { revision, failure: TIMEOUT_FAILURE.to_owned(), ..Default::default() };
             if admin.catalog().state().homes().write_revision(stream) == revision
                 && let Err(error) = propose(&admin, stream, MoveChange::EndSwitch(end)).await
             {
@@ -225,7 +225,7 @@ impl Coordinator {
             let end = v1::CatalogEndSwitch {
                 revision,
                 failure: "the last switch was interrupted".to_owned(),
-                log_ends: Vec::new(),
+                ..Default::default()
             };
             propose(&self.admin, self.stream, MoveChange::EndSwitch(end)).await?;
             sleep(FIRST_RETRY_DELAY).await;
@@ -287,12 +287,12 @@ impl Coordinator {
         self.switch(&layout, revision, &survey).boxed().await
     }
 
-    /// Returns the target's log ends.
+    /// Returns the command that activates the copy, without its revision.
     async fn last_round(
         &mut self,
         layout: &MoveLayout,
         earlier: &Survey,
-    ) -> Result<BTreeMap<ShardId, Seq>, ApiError> {
+    ) -> Result<v1::CatalogEndSwitch, ApiError> {
         let admin = &self.admin;
         let fence = async {
             let survey = Survey::collect(admin, layout, true).await;
@@ -301,12 +301,14 @@ impl Coordinator {
             survey.check_no_obstacle().map(|()| survey)
         };
         if NodeMutant::SwitchWithoutTail.is_enabled() {
-            return fence.boxed().await.map(|_| BTreeMap::new());
+            return fence.boxed().await.map(|_| v1::CatalogEndSwitch::default());
         }
         let round = Round { admin, layout, survey: earlier, state: &mut self.state, includes_state: true };
         let (survey, appended) = try_join(fence.boxed(), round.append_to_fences().boxed()).await?;
         let round = Round { admin, layout, survey: &survey, state: &mut self.state, includes_state: true };
-        round.run(Some(appended)).boxed().await
+        let log_ends = log_ends_to_wire(&round.run(Some(appended)).boxed().await?);
+        let last_copied_hlcs = survey.last_hlcs(layout);
+        Ok(v1::CatalogEndSwitch { log_ends, last_copied_hlcs, ..Default::default() })
     }
 
     /// Runs the last round while the writes are paused, and then resumes them in the target or, after a failure, in the source.
@@ -318,9 +320,9 @@ impl Coordinator {
             .unwrap_or_else(|_| Err(blocked(TIMEOUT_FAILURE)));
         let mut end = v1::CatalogEndSwitch { revision, ..Default::default() };
         match &result {
-            Ok(log_ends) => {
+            Ok(prepared) => {
                 log_step(layout, "prepared");
-                end.log_ends = log_ends_to_wire(log_ends);
+                end = v1::CatalogEndSwitch { revision, ..prepared.clone() };
             }
             Err(error) => end.failure = format!("the last switch failed: {}", error.message),
         }

@@ -75,6 +75,7 @@ pub(super) async fn survey_led_shards(
                         lane: Some(lane.into()),
                         end,
                         published_bytes,
+                        last_hlc: state.last_hlc.0,
                         retained_bytes: state.total_bytes.saturating_sub(state.dropped_bytes),
                         stable_offset: if stable > state.start_offset { stable.0 } else { 0 },
                         ..Default::default()

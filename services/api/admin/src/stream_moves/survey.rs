@@ -201,6 +201,19 @@ impl Survey {
         self.copies.get(&(region, lane)).map_or(0, |copy| copy.retained_bytes)
     }
 
+    /// Returns the highest HLC that this move or an earlier one has copied, by packed origin.
+    pub fn last_hlcs(&self, layout: &MoveLayout) -> BTreeMap<u32, u64> {
+        let earlier = layout.row.placement.iter().flat_map(|placement| &placement.last_copied_hlcs);
+        let mut hlcs: BTreeMap<u32, u64> = earlier.map(|(origin, hlc)| (origin.to_u32(), hlc.0)).collect();
+        for &lane in layout.routes.keys() {
+            let sources =
+                layout.source_regions.iter().filter_map(|region| self.sources.get(&(*region, lane)));
+            let last = hlcs.entry(lane.origin.to_u32()).or_default();
+            *last = sources.map(|source| source.last_hlc).fold(*last, u64::max);
+        }
+        hlcs
+    }
+
     fn source_end(&self, region: RegionId, lane: Lane) -> u64 {
         self.sources.get(&(region, lane)).map_or(0, |source| source.end)
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_types::{RegionId, Seq, ShardId, StreamId, Timestamp};
+use meridian_types::{Hlc, Origin, RegionId, Seq, ShardId, StreamId, Timestamp};
 use meridian_wire::v1;
 
 use super::command::MoveChange;
@@ -60,14 +60,21 @@ fn apply_step(
             let revision = catalog.homes.raise_write_revision(row.id);
             catalog.moves.insert(StreamMove { phase: MovePhase::Switching { revision }, ..pending });
         }
-        (MoveChange::EndSwitch(end), Some(pending))
+        (MoveChange::EndSwitch(end), Some(mut pending))
             if pending.phase == (MovePhase::Switching { revision: end.revision }) =>
         {
             // A rejection would leave the publishers paused.
             match check_may_switch(catalog, row, now) {
                 _ if !end.failure.is_empty() => resume_copying(catalog, pending, end.failure),
                 Err(error) => resume_copying(catalog, pending, error.message),
-                Ok(()) => switch(catalog, row, pending, log_ends_from_wire(&end.log_ends)?, now),
+                Ok(()) => {
+                    let hlcs = end
+                        .last_copied_hlcs
+                        .iter()
+                        .map(|(origin, hlc)| (Origin::from_u32(*origin), Hlc(*hlc)));
+                    Arc::make_mut(&mut pending.target).last_copied_hlcs = hlcs.collect();
+                    switch(catalog, row, pending, log_ends_from_wire(&end.log_ends)?, now);
+                }
             }
         }
         (MoveChange::Restart(cause), Some(pending)) if is_copying(&pending, cause.generation) => {

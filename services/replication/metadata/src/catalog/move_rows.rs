@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_types::generation::Generation;
-use meridian_types::{Lane, Origin, Partition, Seq, ShardId, ShardNo, ShardRange, StreamId};
+use meridian_types::{Hlc, Lane, Origin, Partition, Seq, ShardId, ShardNo, ShardRange, StreamId};
 use meridian_wire::v1;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
@@ -26,6 +26,8 @@ pub struct StreamPlacement {
     pub(super) earlier_shard_eras: BTreeMap<ShardId, u32>,
     /// The seq from which each shard has the whole copy. Empty until the switch.
     pub(super) copy_ends: BTreeMap<ShardId, Seq>,
+    /// The highest HLC of each origin at the switch. A replaced copy has newer batches only after a disk rollback.
+    pub last_copied_hlcs: BTreeMap<Origin, Hlc>,
 }
 
 impl StreamPlacement {
@@ -67,6 +69,11 @@ impl From<&StreamPlacement> for v1::CatalogStreamPlacement {
         let pack = |shard: &ShardId| (u64::from(shard.origin.to_u32()) << 16) | u64::from(shard.no.0);
         Self {
             generation: placement.generation,
+            last_copied_hlcs: placement
+                .last_copied_hlcs
+                .iter()
+                .map(|(origin, hlc)| (origin.to_u32(), hlc.0))
+                .collect(),
             eras_below_fence: placement
                 .eras_below_fence
                 .iter()
@@ -96,6 +103,11 @@ impl From<v1::CatalogStreamPlacement> for StreamPlacement {
         let unpack = |key: u64| ShardId { origin: origin((key >> 16) as u32), no: ShardNo(key as u16) };
         Self {
             generation: wire.generation,
+            last_copied_hlcs: wire
+                .last_copied_hlcs
+                .into_iter()
+                .map(|(key, hlc)| (origin(key), Hlc(hlc)))
+                .collect(),
             eras_below_fence: wire
                 .eras_below_fence
                 .into_iter()

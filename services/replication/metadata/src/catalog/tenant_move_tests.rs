@@ -198,3 +198,19 @@ fn a_region_that_erased_a_tenant_returns_in_new_shards_and_keeps_its_old_commits
     assert_eq!(regions_of_domain(&catalog, TENANT), [EU.region, UK]);
     assert_eq!(catalog.homes().journal_start(lane), Offset(9), "a cut must not need the discarded journal");
 }
+
+#[test]
+fn a_pooled_tenant_leaves_its_pool_before_its_regions_change() {
+    let mut catalog = three_regions();
+    catalog.shard_sets.allocated_shard_count = 50_000;
+    restrict(&mut catalog, &["eu", "uk"]).unwrap();
+    let stream = create(&mut catalog, "orders", settings(1)).unwrap();
+    let pool = catalog.shard_set_of(&stream).unwrap().clone();
+    assert_eq!(pool.owner, ShardSetOwner::Pool);
+    assert_eq!(restrict(&mut catalog, &["eu", "uk"]), Ok(false));
+
+    restrict(&mut catalog, &["us", "eu"]).unwrap();
+    confirm_until(&mut catalog, &[2, 3, 4], None);
+    assert!(catalog.is_joining_stream(stream.id, US) && catalog.is_leaving_stream(stream.id, UK));
+    assert_eq!(catalog.shard_set(pool.id()), Some(&pool));
+}

@@ -23,6 +23,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MOVE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Outlasts the plan's steps.
 const MOVE_TIMEOUT_WITH_STEPS: Duration = Duration::from_secs(160);
+/// A tenant's move purges files up to four times, and each purge waits for the readers of those files.
+const TENANT_PURGE_TIME: Duration = Duration::from_secs(60);
 
 /// Makes the plan's moves, unless the Restriction workload does.
 pub async fn run(cluster: &Cluster) -> Result<(), Violation> {
@@ -45,7 +47,10 @@ pub async fn run_move(cluster: &Cluster, index: usize, work: impl Future) -> Res
     let warm_up_ms = if index == 0 && plan.tiering.is_some() { WARM_UP_MS } else { 0 };
     sleep(Duration::from_millis(warm_up_ms + rand::random_range(500..3000_u64))).await;
     cluster.add_to_timeline(planned);
-    let limit = if plan.has_only_moves() { MOVE_TIMEOUT } else { MOVE_TIMEOUT_WITH_STEPS };
+    let mut limit = if plan.has_only_moves() { MOVE_TIMEOUT } else { MOVE_TIMEOUT_WITH_STEPS };
+    if matches!(plan.moves[0].change, Change::RestrictTenant | Change::TenantState) {
+        limit += TENANT_PURGE_TIME;
+    }
     let work = async {
         let is_in_time = timeout(limit, work).await.is_ok();
         finished.set(()).expect("a move finishes once");

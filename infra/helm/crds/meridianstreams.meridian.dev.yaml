@@ -213,7 +213,7 @@ spec:
               regions:
                 description: |-
                   Regions that store the stream. Defaults to all regions of the tenant. A region that is removed from the list
-                  erases its copy, and cannot be added again. To lift a restriction, write `["*"]`.
+                  erases its copy. To lift a restriction, write `["*"]`.
                 items:
                   type: string
                 type: array

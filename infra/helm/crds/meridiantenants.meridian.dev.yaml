@@ -154,7 +154,7 @@ spec:
               regions:
                 description: |-
                   Regions that may store the tenant's data. Defaults to all regions. A region that is removed from the list erases
-                  its copy, and cannot be added again. To lift a restriction, write `["*"]`.
+                  its copy. To lift a restriction, write `["*"]`.
                 items:
                   type: string
                 type: array

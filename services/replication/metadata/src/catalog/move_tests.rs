@@ -183,8 +183,10 @@ fn stream_moves_to_the_shards_that_shard_grow_added() {
 
 #[test]
 fn lanes_of_different_eras_share_a_fence_and_keep_their_offsets() {
-    let mut catalog = with_stream(settings(2));
-    let lanes = [lane(US), Lane { partition: Partition(1), ..lane(US) }];
+    let mut catalog = with_stream(settings(8));
+    let mut others = (1..8).map(|no| Lane { partition: Partition(no), ..lane(US) });
+    let lanes =
+        [lane(US), others.find(|other| catalog.shard_of(*other) != catalog.shard_of(lane(US))).unwrap()];
     let eras = |catalog: &Catalog| lanes.map(|lane| (catalog.era_of(lane), catalog.fence_era_of(lane)));
     restore_shard_of(&mut catalog, US);
     assert_eq!(eras(&catalog), [(1, 1), (0, 0)]);

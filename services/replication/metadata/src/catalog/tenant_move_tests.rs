@@ -60,18 +60,21 @@ fn change_domain(catalog: &mut Catalog, step: DomainChange) {
     apply(catalog, CatalogChange::from_domain_change(TENANT, None, step)).unwrap();
 }
 
-/// Starts a failover domain in eu, with one stream.
-fn start_domain(catalog: &mut Catalog) -> StreamId {
-    let home = Some(v1::HomeSettings { region: "eu".to_owned(), ..Default::default() });
+fn create_home_stream(catalog: &mut Catalog, region: &str) -> StreamId {
+    let home = Some(v1::HomeSettings { region: region.to_owned(), ..Default::default() });
     let settings = Some(v1::StreamSettings { partitions: 1, home, ..Default::default() });
     let stream = v1::CatalogCreateHomeStream { tenant_id: TENANT.0, name: "orders".to_owned(), settings };
     let stream = stream_of(apply(catalog, CatalogChange::from_home_change(HomeChange::CreateStream(stream))));
+    stream.unwrap().id
+}
+
+/// Starts a failover domain in eu.
+fn start_domain(catalog: &mut Catalog) {
     change_domain(
         catalog,
         DomainChange::Put(v1::CatalogDomainSettings { home_region: 2, ..Default::default() }),
     );
     change_domain(catalog, DomainChange::EndMove(Default::default()));
-    stream.unwrap().id
 }
 
 fn begin_home_move(catalog: &mut Catalog, to: RegionId) {
@@ -153,6 +156,7 @@ fn rows_of_a_region_that_ends_during_the_move_are_reported_by_every_later_restri
 #[test]
 fn a_domain_fails_over_during_the_copy_and_lists_the_new_logs() {
     let mut catalog = three_regions();
+    create_home_stream(&mut catalog, "eu");
     start_domain(&mut catalog);
     assert!(restrict(&mut catalog, &["eu"]).unwrap_err().contains("two regions must store it"));
     restrict(&mut catalog, &["eu", "uk"]).unwrap();
@@ -172,18 +176,22 @@ fn a_domain_fails_over_during_the_copy_and_lists_the_new_logs() {
 fn a_region_that_erased_a_tenant_returns_in_new_shards_and_keeps_its_old_commits() {
     let (mut catalog, set, us) = (three_regions(), ShardNo(1024), Origin::first(US));
     restrict(&mut catalog, &["us", "eu", "uk"]).unwrap();
-    let stream = start_domain(&mut catalog);
+    let stream = create_home_stream(&mut catalog, "us");
     let lane = Lane { stream, partition: Partition(0), origin: us };
-    begin_home_move(&mut catalog, US);
-    change_domain(&mut catalog, DomainChange::EndMove(Default::default()));
-    begin_home_move(&mut catalog, EU.region);
+    // Outside a domain, only the journal knows the commits before a planned move.
+    let begin = v1::CatalogBeginMove { stream_id: stream.0, region: 2, ..Default::default() };
+    apply(&mut catalog, CatalogChange::from_home_change(HomeChange::BeginMove(begin))).unwrap();
+    let revision = catalog.homes().get(stream).unwrap().revision;
     let mut ends = Cursor::start(stream);
     ends.set(us, lane.partition, Offset(9));
-    let end = v1::CatalogEndMove { stream_id: stream.0, ends: ends.to_bytes().into(), ..Default::default() };
-    change_domain(
-        &mut catalog,
-        DomainChange::EndMove(v1::CatalogDomainCut { streams: vec![end], ..Default::default() }),
-    );
+    let end = v1::CatalogEndMove {
+        stream_id: stream.0,
+        revision,
+        ends: ends.to_bytes().into(),
+        ..Default::default()
+    };
+    apply(&mut catalog, CatalogChange::from_home_change(HomeChange::EndMove(end))).unwrap();
+    start_domain(&mut catalog);
     restrict(&mut catalog, &["eu", "uk"]).unwrap();
     let expected_version = catalog.shard_set(set).unwrap().version;
     change(&mut catalog, ShardSetChange::FinishDraining { set, region: US, expected_version }).unwrap();

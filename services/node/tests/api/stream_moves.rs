@@ -73,7 +73,7 @@ async fn publish(node: &TestNode, producer: i64, sequence: i32, value: &str) -> 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_and_reader_continue_through_moves_of_all_kinds() {
     simulate!();
-    let nodes = start(&["us", "eu"]).await;
+    let nodes = start(&["us", "eu", "ap"]).await;
     let mut reader = subscribe(&nodes[1], from_earliest()).await;
     let publisher = client(&nodes[0]).publisher(STREAM, PublisherOptions::default()).await.unwrap();
     let (acknowledged, is_finished) = (Cell::new(0_usize), Cell::new(false));
@@ -81,7 +81,7 @@ async fn publisher_and_reader_continue_through_moves_of_all_kinds() {
         while !is_finished.get() {
             publisher.send(Event::new(acknowledged.get().to_string())).await.unwrap().await.unwrap();
             acknowledged.set(acknowledged.get() + 1);
-            sleep(Duration::from_millis(10)).await;
+            sleep(Duration::from_millis(25)).await;
         }
     };
     let change = async {

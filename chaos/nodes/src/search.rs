@@ -25,6 +25,9 @@ pub struct Search {
     /// Skips the seeds whose plan has this text, such as "survives". Repeatable.
     #[arg(long, value_name = "TEXT")]
     without: Vec<String>,
+    /// Prints the seeds' headings instead of running them.
+    #[arg(long)]
+    list: bool,
     /// Prints the timelines of known failures too.
     #[arg(long)]
     show_known: bool,
@@ -69,7 +72,6 @@ impl Search {
     /// Returns whether all seeds passed.
     pub fn run(&self) -> Result<bool, Error> {
         let (from, started_at) = (self.from.unwrap_or_else(|| rand::random::<u64>() >> 16), Instant::now());
-        println!("Simulating whole nodes from seed {from}");
         let has_time = |_: &u64| {
             self.minutes.is_none_or(|limit| started_at.elapsed().as_secs() / 60 < limit.get().into())
         };
@@ -81,8 +83,13 @@ impl Search {
         if !(0..100_000).any(|count| is_wanted(&from.wrapping_add(count))) {
             return Err(Error::NoSuchPlan(self.with.clone(), self.without.clone()));
         }
-        let seeds =
-            Mutex::new((from..=u64::MAX).filter(is_wanted).take(self.seeds.get()).take_while(has_time));
+        let seeds = (from..=u64::MAX).filter(is_wanted).take(self.seeds.get());
+        if self.list {
+            seeds.for_each(|seed| println!("{}", Plan::from_seed(seed)));
+            return Ok(true);
+        }
+        println!("Simulating whole nodes from seed {from}");
+        let seeds = Mutex::new(seeds.take_while(has_time));
         let coverage = Action::all().map(|action| (format!("step: {action:?}"), 0)).collect();
         let totals = Mutex::new(Totals { coverage, ..Totals::default() });
         let allowed = sched_getaffinity(None).map_err(std::io::Error::from)?;

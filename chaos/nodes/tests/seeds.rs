@@ -254,6 +254,12 @@ fn moves_can_be_cancelled_or_replaced() {
     );
 }
 
+/// The rollback also takes the stream's new shards out of the placement.
+#[test]
+fn moves_survive_a_rollback_of_the_only_region() {
+    next_seed_reaches("800640", &["recovery of a custodian", "tiered"], &["move: BucketRecovery finished"]);
+}
+
 #[test]
 fn moves_with_a_deliberate_bug_are_caught() {
     simulator(&["mutants", "SwitchWithoutTail"], 0);

@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use meridian_metadata::catalog::Catalog;
 use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::DroppedFramesHandler as _;
 use meridian_mirror::is_compacted_checkpoint;
 use meridian_shard::{LogCopy, RefillError, RefillStep, ShardHandle};
 use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
-use meridian_types::{Lane, LeaderEpoch, NodeId, Seq};
+use meridian_types::{Lane, LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::divergence::checkpoint_has_diverged;
 use crate::gap_recorder::GapRecorder;
@@ -282,7 +283,12 @@ pub(crate) async fn refill_sole_replica(
     let needs_refill = !progress.is_in_doubt
         && region.0.local_origin() == Some(shard.origin)
         && region.placement().shard(shard).is_some_and(|row| {
-            (progress.is_unsure || (progress.has_just_restarted && row.last_elected_leader.is_some()))
+            let may_have_led = match row.last_elected_leader {
+                Some(_) => progress.has_just_restarted,
+                // A placement that was rolled back has forgotten the shards that were created since.
+                None => region.0.lost_writes_noted_at.get().is_some(),
+            };
+            (progress.is_unsure || may_have_led)
                 && row.restorer.is_none()
                 && row.voters() == [region.0.identity.node]
         });
@@ -325,18 +331,27 @@ pub(crate) async fn refill_sole_replica(
             region.note_lost_writes();
         }
         // A shard restore needs all nodes.
-        if survey.unreachable_nodes.is_empty() && !catalog.tiers().is_empty() {
-            Box::pin(restore_if_behind_buckets(&refill)).await?;
+        if survey.unreachable_nodes.is_empty() {
+            Box::pin(restore_if_behind_catalog(&refill)).await?;
         }
         Ok(epoch)
     });
     once.get_or_try_init(|| refill).await.ok().copied()
 }
 
-/// Starts a shard restore, and fails, if a sole replica would otherwise reuse the offsets of tiered events.
-async fn restore_if_behind_buckets(refill: &Refill<'_>) -> Result<(), RefillFailure> {
+/// Returns the seq up to which moves have copied streams into a shard.
+fn last_copied_seq(catalog: &Catalog, shard: ShardId) -> Seq {
+    let moved = catalog.streams().filter(|row| row.generation() > 0);
+    moved.map(|row| catalog.copy_end_seq(row.id, shard)).max().unwrap_or_default()
+}
+
+/// Starts a shard restore, and fails, if a sole replica would otherwise reuse the offsets of tiered or moved events.
+async fn restore_if_behind_catalog(refill: &Refill<'_>) -> Result<(), RefillFailure> {
     let (region, shard, catalog) = (refill.region, refill.replica.id, &refill.cluster.catalog);
     let Some(noted_at) = region.0.lost_writes_noted_at.get() else { return Ok(()) };
+    if catalog.state().tiers().is_empty() && last_copied_seq(&catalog.state(), shard) == Seq::ZERO {
+        return Ok(());
+    }
     while catalog.read_barrier(CATALOG_RETRY_INTERVAL).await.is_err() {
         if noted_at.elapsed() >= CATALOG_RECOVERY_TIMEOUT {
             return Ok(());
@@ -344,15 +359,16 @@ async fn restore_if_behind_buckets(refill: &Refill<'_>) -> Result<(), RefillFail
         tokio::time::sleep(CATALOG_RETRY_INTERVAL).await;
     }
     let catalog = catalog.state();
-    if lanes_behind_buckets(region, &catalog, shard).await?.is_empty() {
+    let has_copies = last_copied_seq(&catalog, shard) <= refill.local_log().await?.end.seq;
+    if has_copies && lanes_behind_buckets(region, &catalog, shard).await?.is_empty() {
         return Ok(());
     }
     // The log can have the events in frames that are not applied yet.
     refill.apply(RefillStep::Begin { commits_log: true }).await?;
-    if lanes_behind_buckets(region, &catalog, shard).await?.is_empty() {
+    if has_copies && lanes_behind_buckets(region, &catalog, shard).await?.is_empty() {
         return Ok(());
     }
-    tracing::warn!(%shard, "a bucket has events that this node's disk has lost; restoring the shard");
+    tracing::warn!(%shard, "this node's disk has lost tiered or moved events; restoring the shard");
     let (restorer, latest_epoch) = (region.0.identity.node, refill.epoch);
     let change = PlacementChange::RestoreShard { shard, latest_epoch, members: vec![restorer], restorer };
     if let Err(error) = region.request_placement_changes(vec![change]).await {

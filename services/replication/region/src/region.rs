@@ -212,7 +212,7 @@ impl Region {
         self.0.rollback_check_passed.cancelled().await;
     }
 
-    /// Makes the sole replicas that do not lead yet look for lost events in the buckets.
+    /// Makes the sole replicas that do not lead yet look for lost events.
     pub fn note_lost_writes(&self) {
         let _ = self.0.lost_writes_noted_at.set(tokio::time::Instant::now());
     }

@@ -186,6 +186,13 @@ impl<'a> ExactPlanner<'a> {
             cluster_uuid: self.manifest.cluster_id.clone(),
             stream_id: entry.id.0,
             era,
+            // Readers need these to return each key's events in order.
+            past_partition_counts: entry
+                .past_partition_counts
+                .iter()
+                .copied()
+                .filter(|count| *count < settings.partitions)
+                .collect(),
             backup: MERGED_BACKUP_ID.to_owned(),
             ..Default::default()
         }))

@@ -53,6 +53,18 @@ fn restores_latest_values_across_regions_and_added_partitions() {
     user.run_ok(&format!("backup create backups {US_TARGET_ARGS}"));
     user.run_ok(&format!("backup restore backups --stream orders --as again {US_TARGET_ARGS}"));
     assert_eq!(consume_latest_by_key("again"), original_values);
+
+    // The events of an excluded region force a merge.
+    user.run_ok(&format!("stream create merged --partitions 5 --regions us {US_TARGET_ARGS}"));
+    user.run_ok(&format!("backup restore backups --stream orders --as merged {US_TARGET_ARGS}"));
+    let events = user.run_ok(&format!("consume merged --with-metadata --until-latest {US_TARGET_ARGS}"));
+    let mut last_values: BTreeMap<_, _> = events
+        .lines()
+        .map(parse_json)
+        .map(|event| (event["key"].to_string(), event["value"].clone()))
+        .collect();
+    last_values.retain(|_, value| !value.is_null());
+    assert_eq!(last_values, original_values);
 }
 
 #[test]

@@ -557,6 +557,10 @@ impl VolumeCleaner {
             scan_thread.join()
         });
         let Some(mut plan) = scan_result.unwrap_or(Ok(None))? else { return Ok(None) };
+        let is_purge = index
+            .dead_bytes_by_file()
+            .get(&file)
+            .is_some_and(|dead| dead.dead_since == DeadBytes::URGENT_COMPACTION_TIMESTAMP);
         while let Some(mut step) = plan.next_step(volume, MAX_COMPACTION_STEP_BYTES)? {
             let start = Instant::now();
             let entries = std::mem::take(&mut step.entries);
@@ -570,7 +574,7 @@ impl VolumeCleaner {
                 thread::sleep(self.throttle.pause_duration_after_write(
                     entry_bytes,
                     start.elapsed(),
-                    self.is_space_low,
+                    self.is_space_low || is_purge,
                 ));
             }
         }

@@ -1,5 +1,6 @@
 //! A shard leader's part in one step of a tenant move. Every part is safe to repeat, and ends by writing the fence row.
 
+use futures::future::try_join_all;
 use meridian_coordination::tenant_move::{TenantMoveFence, copy_of_row, row_owner, tenant_row_prefixes};
 use meridian_metadata::catalog::{Catalog, TenantMove, TenantMovePhase};
 use meridian_shard::ShardHandle;
@@ -15,6 +16,7 @@ use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 
 const ROWS_PER_WRITE: usize = 500;
+const CONCURRENT_SOURCES: usize = 4;
 
 /// `pending` must be from `catalog`.
 pub(super) async fn complete_step(
@@ -80,6 +82,18 @@ pub(super) async fn require_fence(
     })
 }
 
+async fn require_fences(
+    manager: &GroupManager,
+    logs: &[RowSource],
+    pending: &TenantMove,
+) -> Result<(), ApiError> {
+    for logs in logs.chunks(CONCURRENT_SOURCES) {
+        let reads: Vec<_> = logs.iter().map(|log| require_fence(manager, *log, pending)).collect();
+        try_join_all(reads).await?;
+    }
+    Ok(())
+}
+
 /// Returns the leader's replica of a shard or mirror in this region.
 pub(super) fn leader_replica(manager: &GroupManager, shard: ShardId) -> Result<RowSource, ApiError> {
     let leader = manager.region().placement().shard(shard).and_then(|row| Some(row.leader()?.node));
@@ -102,11 +116,10 @@ async fn copy_rows(
     let ShardId { origin, no: target } = coordinator.shard_leader.id;
     let mut sources = Vec::new();
     for no in catalog.shard_range(origin, pending.source).ok_or_else(not_leader_error)?.iter() {
-        let source = leader_replica(manager, ShardId { origin, no })?;
-        // A replica that has applied the fence has the tenant's final rows.
-        require_fence(manager, source, pending).await?;
-        sources.push(source);
+        sources.push(leader_replica(manager, ShardId { origin, no })?);
     }
+    // A replica that has applied the fence has the tenant's final rows.
+    require_fences(manager, &sources, pending).await?;
     let tombstones = Tombstones::of_ended_logs(manager, catalog, pending).await?;
     commit(coordinator, vec![StateRow::purge_marker(coordinator.shard_leader.progress().applied_seq)])
         .await?;
@@ -115,14 +128,21 @@ async fn copy_rows(
             && row_owner(&row.key)
                 .is_some_and(|(tenant, name)| pending.target.shard_of_group(tenant, name) == target)
     };
-    for source in sources {
-        let mut rows = Vec::new();
-        for prefix in tenant_row_prefixes(pending.tenant) {
-            let found = manager.scan_rows_of(source, prefix).await?.into_iter().filter(belongs_here);
-            rows.extend(found.map(|row| copy_of_row(tombstones.apply(source.shard, row))));
+    for sources in sources.chunks(CONCURRENT_SOURCES) {
+        let (mut shards, mut scans, mut rows) = (Vec::new(), Vec::new(), Vec::new());
+        for &source in sources {
+            for prefix in tenant_row_prefixes(pending.tenant) {
+                shards.push(source.shard);
+                scans.push(manager.scan_rows_of(source, prefix));
+            }
+        }
+        let results = try_join_all(scans).await?;
+        for (shard, found) in shards.into_iter().zip(results) {
+            let found = found.into_iter().filter(belongs_here);
+            rows.extend(found.map(|row| copy_of_row(tombstones.apply(shard, row))));
         }
         // A replica that was removed meanwhile may have returned empty pages.
-        require_fence(manager, source, pending).await?;
+        require_fences(manager, sources, pending).await?;
         for chunk in rows.chunks(ROWS_PER_WRITE) {
             commit(coordinator, chunk.to_vec()).await?;
         }

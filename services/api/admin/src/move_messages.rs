@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use meridian_metadata::catalog::{
-    Catalog, MovePhase, ShardSetMembership, StreamRow, TenantRow, is_placed_as_configured,
+    Catalog, MovePhase, ShardSetMembership, StreamRow, TenantMovePhase, TenantRow, is_placed_as_configured,
 };
 use meridian_reads::residency::first_shard_in_range;
 use meridian_types::{RegionId, ShardRange, StreamId, TenantId, listed};
@@ -25,12 +25,18 @@ pub(crate) fn destination_shards(catalog: &Catalog, row: &StreamRow) -> Option<S
 pub(crate) fn move_status(catalog: &Catalog, row: &StreamRow) -> Option<v1::StreamMove> {
     let target = destination_shards(catalog, row).map(shards_to_wire);
     let Some(pending) = catalog.moves().get(row.id) else {
-        let unconfirmed = catalog.unconfirmed_nodes_of_cleanup(catalog.moves().cleanup(row.id)?);
-        let pending_nodes = unconfirmed.iter().map(|node| node.0).collect();
+        let cleanup = catalog.moves().cleanup(row.id)?;
+        let pending_nodes = catalog.unconfirmed_nodes_of_cleanup(cleanup).iter().map(|node| node.0).collect();
+        let step = match (cleanup.kept_generations.is_empty(), cleanup.needs_purge) {
+            (false, _) => "the nodes are confirming the switch",
+            (true, true) => "the nodes are rewriting their files, which can take minutes",
+            (true, false) => "",
+        };
         return Some(v1::StreamMove {
             state: MoveState::CleaningUp.into(),
             target,
             pending_nodes,
+            waiting_for: step.to_owned(),
             ..Default::default()
         });
     };
@@ -116,15 +122,17 @@ pub(crate) fn tenant_move_progress(catalog: &Catalog, tenant: &TenantRow) -> Str
     match catalog.tenant_move(tenant.id) {
         Some(pending) if !pending.blocked_by.is_empty() => pending.blocked_by.clone(),
         Some(pending) => {
-            format!(
-                "the state of its groups is moving; unconfirmed nodes: {}",
-                listed(catalog.unconfirmed_nodes_of(pending))
-            )
+            let step = match pending.phase {
+                TenantMovePhase::Preparing => "preparing to copy the state of its groups",
+                TenantMovePhase::Copying => "copying the state of its groups",
+                _ => "erasing the old state of its groups",
+            };
+            format!("{step}; unconfirmed nodes: {}", listed(catalog.unconfirmed_nodes_of(pending)))
         }
         None if tenant.shard_set_shards.is_none() => String::new(),
         None => match misplaced_streams(catalog, tenant.id).count() {
             0 => String::new(),
-            count => format!("streams left to move: {count}"),
+            count => format!("streams left to move or erase: {count}; see `meridian stream show`"),
         },
     }
 }

@@ -10,6 +10,7 @@ use meridian_terminal::change::{ChangeArgsWithJson, Confirm};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::{human, regions, suggest};
 use meridian_types::RegionName;
+use meridian_types::limits::SET_SHARDS;
 
 use super::move_row::MoveRow;
 use super::row::{StreamRow, print_stream};
@@ -50,10 +51,14 @@ pub struct MoveStreamArgs {
 }
 
 /// Returns 0 for `auto`, as the API expects.
-fn parse_shard_count(text: &str) -> Result<u32, &'static str> {
+fn parse_shard_count(text: &str) -> Result<u32, String> {
     match text {
         "auto" => Ok(0),
-        _ => text.parse().ok().filter(|count| *count > 0).ok_or("expected a positive number, or `auto`"),
+        _ => text
+            .parse()
+            .ok()
+            .filter(|count| (1..=u32::from(SET_SHARDS)).contains(count))
+            .ok_or_else(|| format!("expected 1 to {SET_SHARDS}, or `auto`")),
     }
 }
 
@@ -157,10 +162,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shard_count_is_positive_or_auto() {
+    fn shard_count_is_in_range_or_auto() {
         assert_eq!(
-            ["auto", "8", "0", "x"].map(|text| parse_shard_count(text).ok()),
-            [Some(0), Some(8), None, None]
+            ["auto", "8", "0", "x", "99999"].map(|text| parse_shard_count(text).ok()),
+            [Some(0), Some(8), None, None, None]
         );
     }
 }

@@ -86,7 +86,7 @@ pub struct UpdateTenantArgs {
     #[command(flatten)]
     kafka_defaults: KafkaDefaultsArgs,
     /// Wait until the new regions are in force, and the removed regions have erased the tenant's streams and group state.
-    #[arg(long)]
+    #[arg(long, group = "change")]
     wait: bool,
 }
 
@@ -191,11 +191,15 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
         Ok(())
     });
     update.await?;
-    if !sets_regions {
+    if !sets_regions && !args.wait {
         return Ok(CommandExitCode::Ok);
     }
     if args.wait {
-        let tenant = wait_until_moved(&admin, name, &args.regions).await?;
+        let requested = match sets_regions {
+            true => BTreeSet::from_iter(region_names_to_strings(&args.regions)),
+            false => BTreeSet::from_iter(active_regions(&admin.tenant_regions(name).await?)),
+        };
+        let tenant = wait_until_moved(&admin, name, requested).await?;
         regions::wait_until_copies_erased(|| admin.tenant_regions(name)).await?;
         if tenant.has_unerasable_group_state {
             let message = format!(
@@ -208,6 +212,11 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
         states if states.is_empty() => eprintln!("tenant {name} is stored in all regions"),
         states => eprintln!("tenant {name} is restricted to {}", regions::describe_region_states(&states)),
     }
+    if admin.list_tenants().await?.iter().any(|row| row.name == *name && !row.move_progress.is_empty()) {
+        eprintln!(
+            "the change is not in force until the tenant has moved; run `meridian tenant update {name} --wait`"
+        );
+    }
     Ok(CommandExitCode::Ok)
 }
 
@@ -215,10 +224,9 @@ async fn update_tenant(args: UpdateTenantArgs) -> CommandOutcome {
 async fn wait_until_moved(
     admin: &Admin,
     name: &str,
-    requested: &[RegionName],
+    requested: BTreeSet<String>,
 ) -> Result<Tenant, CommandFailure> {
     let failure = |message| CommandFailure { exit_code: CommandExitCode::CheckFailed, message };
-    let requested = BTreeSet::from_iter(region_names_to_strings(requested));
     let (mut reported, mut last_seen_at) = (String::new(), Instant::now());
     loop {
         let tenant = admin.list_tenants().await?.into_iter().find(|tenant| {
@@ -238,7 +246,7 @@ async fn wait_until_moved(
             None if last_seen_at.elapsed() < regions::CATALOG_LAG_TIMEOUT => {}
             None => {
                 return Err(failure(format!(
-                    "the regions of tenant {name} were changed again; see `meridian tenant list`"
+                    "tenant {name} does not exist, or its regions were changed again; see `meridian tenant list`"
                 )));
             }
         }

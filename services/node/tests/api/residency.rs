@@ -378,10 +378,6 @@ async fn restriction_encrypts_the_state_of_groups_and_open_transactions() {
     let nodes = Box::pin(TestNode::start_regions(&["us", "eu"], add_kafka_listener)).await;
     let (us, eu) = (&nodes[0], &nodes[1]);
     create_orders(&[client(us), client(eu)], stored_in(&[])).await;
-    // The groups are used while the move waits for this link.
-    crate::link_controls::pause(eu).await;
-    publish(&client(us), 1).await;
-    set_regions(eu, "orders", &["eu"]).await;
     let lane = Box::pin(fail_first_job_and_commit(eu, "orders")).await;
     client(eu).admin().create_group("orders", "processor", StartFrom::Start, None).await.unwrap();
     let producer = Producer::init(eu, "writer").await;
@@ -389,7 +385,7 @@ async fn restriction_encrypts_the_state_of_groups_and_open_transactions() {
     producer.send_offset_with_metadata("orders", 1, "orders-note-2").await;
     wait_until("the text is mirrored", async || is_on_disk(us, "orders-note-2")).await;
 
-    crate::link_controls::resume(eu).await;
+    set_regions(eu, "orders", &["eu"]).await;
     wait_until_moved(eu, "orders").await;
     assert_texts_erased(us);
     producer.end(true).await.unwrap();

@@ -41,7 +41,16 @@ pub fn run_process<T>(node: &mut SimNode, test: impl AsyncFnOnce(&NodeProcess) -
 
 /// Returns the applied frames of shard 0.
 pub fn applied_log(process: &NodeProcess) -> Vec<Frame> {
-    process.host.reader().read_applied_frames(local_shard(0), Seq(1), usize::MAX).unwrap()
+    let mut log = Vec::<Frame>::new();
+    loop {
+        // A read ends with its span of a volume file.
+        let next = log.last().map_or(Seq(1), |last| last.header.last_seq().next());
+        let page = process.host.reader().read_applied_frames(local_shard(0), next, usize::MAX).unwrap();
+        if page.is_empty() {
+            return log;
+        }
+        log.extend(page);
+    }
 }
 
 /// Sends a leader's log to the empty replica of shard 0.

@@ -52,7 +52,7 @@ type TopologyServiceClient interface {
 	// shards. Idempotent.
 	//
 	// Fails with INVALID_ARGUMENT if the number would decrease, and with CATALOG_REFUSED if the cluster would have more
-	// than 1,024 shards in shard sets, or if a node runs an older release.
+	// than 4,096 shards in shard sets, or if a node runs an older release.
 	SetShardCount(ctx context.Context, in *SetShardCountRequest, opts ...grpc.CallOption) (*SetShardCountResponse, error)
 	// Starts removing a region, and returns. The region rejects publishes with NOT_READY, and becomes REMOVED by itself
 	// once the other regions have its events. Its lanes remain readable there. A witness, or a region that never started,
@@ -255,7 +255,7 @@ type TopologyServiceServer interface {
 	// shards. Idempotent.
 	//
 	// Fails with INVALID_ARGUMENT if the number would decrease, and with CATALOG_REFUSED if the cluster would have more
-	// than 1,024 shards in shard sets, or if a node runs an older release.
+	// than 4,096 shards in shard sets, or if a node runs an older release.
 	SetShardCount(context.Context, *SetShardCountRequest) (*SetShardCountResponse, error)
 	// Starts removing a region, and returns. The region rejects publishes with NOT_READY, and becomes REMOVED by itself
 	// once the other regions have its events. Its lanes remain readable there. A witness, or a region that never started,

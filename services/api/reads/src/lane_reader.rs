@@ -33,7 +33,9 @@ const REMOTE_RANGES_TTL: Duration = Duration::from_secs(5);
 
 /// Caches the offset ranges that other regions hold of each stream.
 #[derive(Default)]
-pub struct RemoteRangesCache(Mutex<HashMap<StreamId, (Instant, ReadGeneration, Arc<RemoteOffsetRanges>)>>);
+pub struct RemoteRangesCache(Mutex<HashMap<StreamId, CachedRanges>>);
+
+type CachedRanges = (Instant, ReadGeneration, Arc<RemoteOffsetRanges>);
 
 impl RemoteRangesCache {
     async fn get(&self, reads: &ReadRouter, stream: StreamId) -> Arc<RemoteOffsetRanges> {

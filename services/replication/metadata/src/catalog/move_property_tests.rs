@@ -86,7 +86,9 @@ fn random_move_change(catalog: &Catalog, (kind, bits, number): (u8, u8, u16)) ->
             }));
         }
         23 => {
-            return Some(CatalogChange::ShardSets(ShardSetChange::SetDefaultShardCount(16 + u16::from(bits))));
+            return Some(CatalogChange::ShardSets(ShardSetChange::SetDefaultShardCount(
+                16 + u16::from(bits),
+            )));
         }
         24 => {
             let origin = catalog.event_storing_regions().nth(usize::from(bits % 4))?.origin();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_shard::{ReplicaProgress, ShardHandle};
-use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
+use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, RegionName, Seq, ShardId};
 use meridian_wire::v1;
 use tokio::sync::{Mutex, mpsc, watch};
@@ -46,8 +46,8 @@ pub trait DroppedFramesHandler: Send + Sync + 'static {
     /// Whether any events in this range of deleted frames are worth requesting from other nodes.
     fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedFrameRun) -> BoxFuture<'_, bool>;
 
-    /// Reports the frames with which a stream's move has skipped offsets, before the mirror appends them.
-    fn report_gap_frames(&self, headers: Vec<FrameHeader>) -> BoxFuture<'_, ()>;
+    /// Reports the frames that skip offsets, before the mirror appends them.
+    fn report_gap_frames(&self, frames: Vec<Frame>) -> BoxFuture<'_, ()>;
 
     /// Reports that the mirror has skipped a range of deleted frames. `unreachable_regions` could not be asked for
     /// them.
@@ -187,10 +187,10 @@ impl MissingFramesCache {
 
 impl GapFiller {
     async fn report_gap_frames(&self, frames: &[Frame]) {
-        let headers: Vec<FrameHeader> =
-            frames.iter().filter(|frame| frame.header.is_gap()).map(|frame| frame.header).collect();
-        if !headers.is_empty() {
-            self.dropped_frames_handler.report_gap_frames(headers).await;
+        let skips_offsets = |frame: &&Frame| frame.header.is_gap() || frame.header.extension.hole_len > 0;
+        let frames: Vec<Frame> = frames.iter().filter(skips_offsets).cloned().collect();
+        if !frames.is_empty() {
+            self.dropped_frames_handler.report_gap_frames(frames).await;
         }
     }
 

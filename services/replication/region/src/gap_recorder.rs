@@ -14,7 +14,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, RegionRow, RetentionPolicy};
 use meridian_mirror::DroppedFramesHandler;
 use meridian_shard::{EarlyDeletion, LogReader, ReadError};
-use meridian_storage::{DroppedFrameRun, DroppedLaneSummary, FrameHeader};
+use meridian_storage::{DroppedFrameRun, DroppedLaneSummary, Frame};
 use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
@@ -27,6 +27,7 @@ use crate::sources::{history_limit, needs_whole_history};
 use crate::tier_coverage::{
     intersect_ranges, is_tiered_elsewhere, ranges_tiered_elsewhere, subtract_ranges, tiered_or_expired_ranges,
 };
+use crate::tier_recovery::missing_offsets;
 
 /// How long an expired gap stays listed, so that an operator can find out why the gap was reported to readers.
 const EXPIRED_GAP_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -189,23 +190,26 @@ fn lane_of_needed_copy(state: &Catalog, stored: Lane, dropped: &DroppedLaneSumma
     })
 }
 
-/// Returns the evicted events that a move's gap frame skips, if `region` gets the stream's history from that copy.
-fn evicted_before_move(
-    header: &FrameHeader,
-    state: &Catalog,
-    region: &RegionRow,
-    now: Timestamp,
-) -> Option<Gap> {
+/// Returns the tiered events that a move's gap frame or a marker for lost events skips, if `region` gets the stream's
+/// history from the frame's copy.
+fn skipped_tiered_events(frame: &Frame, state: &Catalog, region: &RegionRow, now: Timestamp) -> Option<Gap> {
+    let (header, mut offsets) = (&frame.header, missing_offsets(frame)?);
     let (lane, generation) = (header.lane(), header.partition.generation());
     let row = state.stream(lane.stream)?;
     let has_source = generation > row.generation() && state.may_store_shard(region.id, row.first_shard());
-    if !header.is_gap() || has_source || generation < row.generation() || lane.partition == ORDER_PARTITION {
+    if has_source || generation < row.generation() || lane.partition == ORDER_PARTITION {
         return None;
+    }
+    if !header.is_gap() {
+        // The marker itself reports the events that no bucket has.
+        let tiered =
+            intersect_ranges(Some(offsets.clone()), &ranges_tiered_elsewhere(state, lane, region.id));
+        offsets.end = tiered.iter().map(|range| range.end).max()?;
     }
     let gap = Gap {
         lane,
-        start_offset: header.previous_end(),
-        end_offset: header.next_offset(),
+        start_offset: offsets.start,
+        end_offset: offsets.end,
         skipped_at: now,
         newest_event_received_at: header.received_hlc().time(),
         unreachable_regions: Vec::new(),
@@ -214,12 +218,12 @@ fn evicted_before_move(
     evicted_history(&gap, state, region, now)
 }
 
-/// Records the evicted events that the gap frames among `headers` skip. Must precede their append, because readers
+/// Records the tiered events that `frames` skip. Must precede their append, because readers
 /// would take an unrecorded prefix for expired.
-pub async fn record_gap_frames(region: &Region, state: &Catalog, headers: Vec<FrameHeader>, now: Timestamp) {
+pub async fn record_gap_frames(region: &Region, state: &Catalog, frames: &[Frame], now: Timestamp) {
     let Some(row) = state.region_by_name(&region.0.identity.region) else { return };
     let gaps: Vec<Gap> =
-        headers.iter().filter_map(|header| evicted_before_move(header, state, row, now)).collect();
+        frames.iter().filter_map(|frame| skipped_tiered_events(frame, state, row, now)).collect();
     if !gaps.is_empty() {
         region.0.broadcast(&Word::Gaps(gaps::gaps_to_wire(&gaps)));
         let region = region.clone();
@@ -448,8 +452,8 @@ impl DroppedFramesHandler for GapRecorder {
         .boxed()
     }
 
-    fn report_gap_frames(&self, headers: Vec<FrameHeader>) -> BoxFuture<'_, ()> {
-        async move { record_gap_frames(&self.region, &self.catalog.state(), headers, self.clock.now()).await }
+    fn report_gap_frames(&self, frames: Vec<Frame>) -> BoxFuture<'_, ()> {
+        async move { record_gap_frames(&self.region, &self.catalog.state(), &frames, self.clock.now()).await }
             .boxed()
     }
 
@@ -513,12 +517,12 @@ mod tests {
         restrict(&mut state, &["us"]);
         switch(&mut state);
         restrict(&mut state, &["us", "eu"]);
-        let mut header =
-            meridian_shard::gap_frame(TenantId::DEFAULT, TIERED_LANE, Offset(0)..Offset(50), Hlc(1)).header;
+        let mut frame =
+            meridian_shard::gap_frame(TenantId::DEFAULT, TIERED_LANE, Offset(0)..Offset(50), Hlc(1));
         let target = state.moves().get(TIERED_LANE.stream).unwrap().target.to_generation();
-        header.partition = target.stored_lane(TIERED_LANE).partition;
+        frame.header.partition = target.stored_lane(TIERED_LANE).partition;
         let recorded = |state: &Catalog, id| {
-            evicted_before_move(&header, state, state.region(RegionId(id)).unwrap(), Timestamp(30))
+            skipped_tiered_events(&frame, state, state.region(RegionId(id)).unwrap(), Timestamp(30))
         };
         let gap = recorded(&state, 2).unwrap();
         assert_eq!((gap.offsets(), recorded(&state, 1)), (Offset(10)..Offset(50), None));
@@ -527,6 +531,25 @@ mod tests {
         assert_eq!(recorded(&state, 2).as_ref(), Some(&gap), "a restored region mirrors the copy later");
         let unfilled = unfilled_gaps(&gap, &state, RegionId(2), Timestamp(30));
         assert_eq!(unfilled, [(gap, GapStatus::WithinRetention)]);
+    }
+
+    #[test]
+    fn marker_for_lost_events_records_the_part_that_another_bucket_has() {
+        use meridian_batch::TransactionMarker;
+
+        let mut state = build_tiered_catalog();
+        let mut header =
+            meridian_shard::gap_frame(TenantId::DEFAULT, TIERED_LANE, Offset(0)..Offset(51), Hlc(1)).header;
+        header.extension.source = None;
+        let recorded = |state: &Catalog, marker: TransactionMarker| {
+            let frame = Frame { header, payload: marker.to_batch(Timestamp(1)).unwrap() };
+            skipped_tiered_events(&frame, state, state.region(RegionId(2)).unwrap(), Timestamp(30))
+                .map(|gap| gap.offsets())
+        };
+        assert_eq!(recorded(&state, TransactionMarker::LOST_EVENTS), None);
+        upload(&mut state, 1, 10..40);
+        assert_eq!(recorded(&state, TransactionMarker::LOST_EVENTS), Some(Offset(10)..Offset(40)));
+        assert_eq!(recorded(&state, TransactionMarker::FILLER), None);
     }
 
     #[test]

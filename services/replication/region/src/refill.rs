@@ -9,7 +9,7 @@ use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::DroppedFramesHandler as _;
 use meridian_mirror::is_compacted_checkpoint;
 use meridian_shard::{LogCopy, RefillError, RefillStep, ShardHandle};
-use meridian_storage::{DroppedFrameRun, Frame, FrameHeader, FrameKind};
+use meridian_storage::{DroppedFrameRun, Frame, FrameKind};
 use meridian_types::{Lane, LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::divergence::checkpoint_has_diverged;
@@ -186,8 +186,7 @@ impl Refill<'_> {
             {
                 gaps.report_skipped_frames(shard, run, Vec::new()).await;
             }
-            let headers = frames.iter().map(|frame| frame.header).filter(FrameHeader::is_gap).collect();
-            gaps.report_gap_frames(headers).await;
+            gaps.report_gap_frames(frames.clone()).await;
             match self.append(frames).await {
                 Ok(()) => self.wait_until_applied(last_seq).await?,
                 Err(RefillError::Diverged) => {

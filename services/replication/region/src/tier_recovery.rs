@@ -139,8 +139,8 @@ pub(crate) async fn count_uncontradicted(
     Ok(frames.len())
 }
 
-/// Records a gap for the recovered events that only other regions have. No link reports them, because the mirror has
-/// received every frame. Blocks.
+/// Records a gap for the recovered events that only other regions have. A link misses them if its catalog lacks
+/// their upload. Blocks.
 ///
 /// # Errors
 /// The index or a marker cannot be read.

@@ -80,7 +80,8 @@ pub(super) async fn fill_from_buckets(
     }
     // No link reports the gaps of the shard's own region.
     let header = FrameHeader { partition: target.partition, ..frames[0].header };
-    record_gap_frames(admin.region(), &catalog, vec![header], admin.reads().clock().now()).await;
+    let first = Frame { header, payload: frames[0].payload.clone() };
+    record_gap_frames(admin.region(), &catalog, &[first], admin.reads().clock().now()).await;
     Ok(frames)
 }
 

@@ -139,7 +139,8 @@ impl OrderedStream {
         let _ = tokio::time::timeout(SHARD_QUERY_TIMEOUT, self.wait_for_cut(|_| true)).await;
         let search = self.search_cuts(&decided, is_after).await?;
         let (mut first_needed, cut) = (search.preceding_index(), search.window.preceding_cut);
-        if self.state.read_router.catalog().state().restores().last_shard_restore() > 0 {
+        let catalog = self.state.read_router.catalog().state();
+        if catalog.restores().last_shard_restore() > 0 || catalog.inherited_era_count(self.state.stream) > 0 {
             // That cut may be lost, and repeat an earlier one.
             let original = self.search_cuts(&decided, |other| other.has_reached(&cut)).await?;
             first_needed = first_needed.min(original.preceding_index());

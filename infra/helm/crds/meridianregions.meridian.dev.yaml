@@ -96,7 +96,7 @@ spec:
                   pod:
                     default: {}
                     description: |-
-                      Template of the backup pods. Unset fields come from `spec.pod`, except `affinity` and
+                      Template of the backup pods. Unset fields come from `spec.pod`, except inter-pod affinity and
                       `topologySpreadConstraints`.
                     properties:
                       affinity:

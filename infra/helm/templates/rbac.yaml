@@ -58,7 +58,7 @@ rules:
     verbs: [get, create, patch, delete]
   - apiGroups: [batch]
     resources: [jobs]
-    verbs: [list]
+    verbs: [list, patch]
   {{- end }}
   {{- if include "meridian.upgradesCrds" . }}
   {{- include "meridian.crdRule" . | nindent 2 }}

@@ -36,12 +36,11 @@ spec:
   backoffLimit: 2
   template:
     metadata:
+      # A service mesh's sidecar would keep the Job from finishing.
       labels:
-        {{- merge (dict "app.kubernetes.io/name" "meridian-upgrade-crds") (.Values.podLabels | default dict) | toYaml | nindent 8 }}
-      {{- with .Values.podAnnotations }}
+        {{- merge (dict "app.kubernetes.io/name" "meridian-upgrade-crds" "sidecar.istio.io/inject" "false") (.Values.podLabels | default dict) | toYaml | nindent 8 }}
       annotations:
-        {{- toYaml . | nindent 8 }}
-      {{- end }}
+        {{- merge (dict "linkerd.io/inject" "disabled") (.Values.podAnnotations | default dict) | toYaml | nindent 8 }}
     spec:
       restartPolicy: Never
       {{- include "meridian.podFields" . | nindent 6 }}

@@ -84,7 +84,13 @@ def check_backup(region: Region, location: str, copy: str) -> None:
 
 def check_schedule(region: Region) -> None:
     namespace = region.namespace
-    region.patch(backup={"suspend": False})
+    # This Job cannot start. Unless the operator stops it after the correction, it blocks the schedule for a day.
+    region.patch(backup={"suspend": False, "credentialsSecretName": "mistyped"})
+    wait(
+        "the region reports the missing Secret",
+        lambda: '"mistyped" not found' in condition(region.get(), "BackupSucceeded").get("message", ""),
+    )
+    region.patch(backup={"credentialsSecretName": "bucket"})
     wait("a scheduled backup has succeeded", lambda: region.get()["status"]["backup"].get("lastSuccessTime"))
     region.patch(backup={"suspend": True})
     namespace.wait(

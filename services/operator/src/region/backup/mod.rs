@@ -9,9 +9,11 @@ use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
-use kube::api::{DeleteParams, ListParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
+use serde_json::json;
 
 pub use self::report::BackupReport;
+use self::report::{FAILURE_ANNOTATION, outdated_job_problem};
 use super::cluster::ClusterClient;
 use super::crd::{MeridianRegion, REGION_LABEL};
 use super::objects;
@@ -34,10 +36,11 @@ pub async fn reconcile_backups(
     let previous = region.status.as_ref().and_then(|status| status.backup.as_ref());
     let spec = region.spec.backup.as_deref().filter(|_| observed.deletion.is_none());
     let mut is_full_backup_running = false;
+    let (mut jobs, mut pods) = (Vec::new(), Vec::new());
     if spec.is_some() {
         let params = ListParams::default().labels(&render::backup_label_selector(region));
-        let jobs = Box::pin(objects::namespaced_api::<Job>(client, region).list(&params)).await?.items;
-        let pods = Box::pin(objects::namespaced_api::<Pod>(client, region).list(&params)).await?.items;
+        jobs = Box::pin(objects::namespaced_api::<Job>(client, region).list(&params)).await?.items;
+        pods = Box::pin(objects::namespaced_api::<Pod>(client, region).list(&params)).await?.items;
         let current =
             BackupReport::new(previous.cloned().unwrap_or_default(), &jobs, &pods, Timestamp::now());
         is_full_backup_running = current.is_full_backup_running;
@@ -51,6 +54,12 @@ pub async fn reconcile_backups(
             None => None,
         };
         Box::pin(update_cron_job(client, region, kind, wanted.as_deref())).await?;
+        let Some(cron_job) = wanted else { continue };
+        for job in &jobs {
+            if let Some(cause) = outdated_job_problem(job, &cron_job, &pods, Timestamp::now()) {
+                Box::pin(fail_job(client, region, job, &cause)).await?;
+            }
+        }
     }
     let (Some(_), Some(owner)) = (&observed.placement, cluster.owner_credentials) else { return Ok(()) };
     let admin = cluster.admin_client_for_changes(observed)?;
@@ -68,6 +77,21 @@ pub async fn reconcile_backups(
         *report = Some(BackupReport::default());
     }
     Ok(())
+}
+
+/// Makes the Job exceed its deadline. Deleting it would hide that a backup was missed.
+async fn fail_job(
+    client: &kube::Client,
+    region: &MeridianRegion,
+    job: &Job,
+    cause: &str,
+) -> kube::Result<()> {
+    let patch = Patch::Merge(json!({
+        "metadata": {"uid": job.uid(), "annotations": {FAILURE_ANNOTATION: cause}},
+        "spec": {"activeDeadlineSeconds": 1},
+    }));
+    let (api, name) = (objects::namespaced_api::<Job>(client, region), job.name_any());
+    Box::pin(api.patch(&name, &PatchParams::default(), &patch)).await.map(drop)
 }
 
 async fn update_cron_job(

@@ -1,17 +1,21 @@
 //! Derives the status of a region's backups from their Jobs and pods. Does no I/O.
 
-use k8s_openapi::api::batch::v1::{Job, JobCondition};
+use k8s_openapi::api::batch::v1::{CronJob, Job, JobCondition};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt as _;
 
-use crate::region::crd::{BackupResult, BackupStatus};
+use crate::region::crd::{BackupResult, BackupStatus, POD_REVISION_ANNOTATION};
 use crate::region::objects;
-use crate::region::render::BackupKind;
+use crate::region::render::{BACKUP_CREATE_CONTAINER, BackupKind};
 
+/// Records why the operator stopped a Job, because Kubernetes deletes the pod that has the cause.
+pub const FAILURE_ANNOTATION: &str = "meridian.dev/failure";
 const JOB_NAME_LABEL: &str = "batch.kubernetes.io/job-name";
 /// A Job has no pod if admission refuses it. That is reported after this time.
 const POD_CREATION_GRACE_SECONDS: i64 = 60;
+/// Time for an autoscaler to add a machine, and for the pod to get its image and volumes.
+const POD_START_GRACE_SECONDS: i64 = 600;
 
 #[derive(Debug, Default)]
 pub struct BackupReport {
@@ -44,13 +48,24 @@ impl BackupReport {
             (end.type_ == "Failed").then(|| {
                 let cause =
                     pod_of(job, pods).and_then(|pod| pod_problem(pod, now)).or_else(|| end.message.clone());
-                format!("Job {} failed: {}", job.name_any(), cause.unwrap_or_default())
+                (*job, cause.unwrap_or_default())
             })
         });
         let running = || jobs.iter().filter(|job| final_condition(job).is_none());
+        let current_problem = running().find_map(|job| {
+            let recorded = job.annotations().get(FAILURE_ANNOTATION).cloned();
+            Some((job, recorded.or_else(|| running_job_problem(job, pods, now))?))
+        });
+        let failure = current_problem.or(failure).map(|(job, cause)| {
+            format!(
+                "Job {} failed: {}",
+                job.name_any(),
+                job.annotations().get(FAILURE_ANNOTATION).unwrap_or(&cause)
+            )
+        });
         Self {
             status: Some(status),
-            failure: running().find_map(|job| running_job_problem(job, pods, now)).or(failure),
+            failure,
             is_full_backup_running: running().any(|job| has_kind(job, BackupKind::Full)),
         }
     }
@@ -77,12 +92,38 @@ fn pod_problem(pod: &Pod, now: Timestamp) -> Option<String> {
 
 fn running_job_problem(job: &Job, pods: &[Pod], now: Timestamp) -> Option<String> {
     let name = job.name_any();
+    let age = now.as_second() - job.creation_timestamp()?.0.as_second();
     let Some(pod) = pod_of(job, pods) else {
-        let age = now.as_second() - job.creation_timestamp()?.0.as_second();
         return (age >= POD_CREATION_GRACE_SECONDS)
-            .then(|| format!("Job {name} has no pod; see `kubectl describe job {name}`"));
+            .then(|| format!("it has no pod; see `kubectl describe job {name}`"));
     };
-    pod_problem(pod, now).map(|cause| format!("Job {name} failed: {cause}"))
+    let is_overdue = age >= POD_START_GRACE_SECONDS && !has_started(pod);
+    let is_scheduled = pod.spec.as_ref().is_some_and(|spec| spec.node_name.is_some());
+    pod_problem(pod, now).filter(|_| is_scheduled || is_overdue).or_else(|| {
+        is_overdue.then(|| format!("its pod has not started; see `kubectl describe pod {}`", pod.name_any()))
+    })
+}
+
+/// Whether `backup create` is running or has run.
+fn has_started(pod: &Pod) -> bool {
+    pod.status
+        .iter()
+        .flat_map(|status| status.init_container_statuses.iter().flatten())
+        .filter(|container| container.name == BACKUP_CREATE_CONTAINER)
+        .filter_map(|container| container.state.as_ref())
+        .any(|state| state.running.is_some() || state.terminated.is_some())
+}
+
+/// Returns why a Job cannot start, if `cron_job` has changed since it created the Job. Such a Job would block the
+/// corrected backups until its deadline.
+pub fn outdated_job_problem(job: &Job, cron_job: &CronJob, pods: &[Pod], now: Timestamp) -> Option<String> {
+    let wanted = cron_job.spec.as_ref()?.job_template.metadata.as_ref()?.annotations.as_ref()?;
+    let is_outdated = job.labels().get(BackupKind::LABEL) == cron_job.labels().get(BackupKind::LABEL)
+        && job.annotations().get(POD_REVISION_ANNOTATION) != wanted.get(POD_REVISION_ANNOTATION);
+    let is_waiting = final_condition(job).is_none()
+        && !job.annotations().contains_key(FAILURE_ANNOTATION)
+        && !pod_of(job, pods).is_some_and(has_started);
+    running_job_problem(job, pods, now).filter(|_| is_outdated && is_waiting)
 }
 
 #[cfg(test)]
@@ -127,6 +168,49 @@ mod tests {
         let failure = |kind: &str| report(&[job("full", 1, "Failed"), job(kind, 2, "Complete")], &[]).failure;
         assert_eq!(failure("incremental").as_deref(), Some("Job full-1 failed: deadline"));
         assert_eq!(failure("full"), None);
+    }
+
+    fn scheduled_pod(state: &serde_json::Value) -> Pod {
+        let status = json!({"initContainerStatuses": [{"name": "create", "state": state}]});
+        let spec = json!({"nodeName": "machine", "containers": []});
+        let metadata =
+            json!({"labels": {JOB_NAME_LABEL: "full-0"}, "creationTimestamp": time(0).to_string()});
+        serde_json::from_value(json!({"metadata": metadata, "spec": spec, "status": status})).unwrap()
+    }
+
+    #[test]
+    fn pod_gets_a_limited_time_for_its_machine_and_volumes() {
+        let job = job("full", 0, "Other");
+        let mounting = scheduled_pod(&json!({"waiting": {"reason": "PodInitializing"}}));
+        let status = json!({"conditions": [{"type": "PodScheduled", "status": "False"}]});
+        let unscheduled =
+            Pod { spec: None, status: serde_json::from_value(status).unwrap(), ..mounting.clone() };
+        for (pods, cause) in [([mounting], "has not started"), ([unscheduled], "cannot be scheduled")] {
+            assert_eq!(running_job_problem(&job, &pods, time(599)), None);
+            assert!(running_job_problem(&job, &pods, time(600)).unwrap().contains(cause));
+        }
+        assert_eq!(running_job_problem(&job, &[scheduled_pod(&json!({"running": {}}))], time(600)), None);
+    }
+
+    #[test]
+    fn stops_only_an_outdated_job_that_cannot_start() {
+        let mut job = job("full", 0, "Other");
+        job.annotations_mut().insert(POD_REVISION_ANNOTATION.to_owned(), "old".to_owned());
+        let stuck = json!({"waiting": {"reason": "ErrImagePull"}});
+        for (kind, revision, state, is_stopped) in [
+            ("full", "new", &stuck, true),
+            ("full", "old", &stuck, false),
+            ("incremental", "new", &stuck, false),
+            ("full", "new", &json!({"waiting": {"reason": "PodInitializing"}}), false),
+            ("full", "new", &json!({"terminated": {"exitCode": 1}}), false),
+        ] {
+            let template = json!({"metadata": {"annotations": {POD_REVISION_ANNOTATION: revision}}});
+            let spec = json!({"schedule": "@daily", "jobTemplate": template});
+            let manifest = json!({"metadata": {"labels": {"meridian.dev/backup": kind}}, "spec": spec});
+            let cron_job: CronJob = serde_json::from_value(manifest).unwrap();
+            let problem = outdated_job_problem(&job, &cron_job, &[scheduled_pod(state)], time(100));
+            assert_eq!(problem.is_some(), is_stopped, "{kind} {revision} {state}");
+        }
     }
 
     #[test]

@@ -68,7 +68,7 @@ pub struct BackupSpec {
     /// CPU and memory of a backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resources: Option<ResourceRequirements>,
-    /// Template of the backup pods. Unset fields come from `spec.pod`, except `affinity` and
+    /// Template of the backup pods. Unset fields come from `spec.pod`, except inter-pod affinity and
     /// `topologySpreadConstraints`.
     #[serde(default)]
     pub pod: PodOptions,

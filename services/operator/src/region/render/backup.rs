@@ -2,6 +2,7 @@
 //! main container prunes. Nothing is therefore pruned after a failed backup.
 
 use k8s_openapi::api::batch::v1::CronJob;
+use k8s_openapi::api::core::v1::Affinity;
 use kube::ResourceExt as _;
 use serde_json::{Value, json};
 
@@ -10,11 +11,16 @@ use super::names::{
     BACKUP_DIR, BACKUP_KEY_DIR, BUCKET_CREDENTIALS_DIR, SAFE_TO_EVICT_ANNOTATION, in_cluster_endpoint,
     object_from_manifest, owned_object_metadata,
 };
+use super::revision_hash;
 use super::template::{apply_pod_template, check_pod_template, override_fields};
-use crate::region::crd::{BackupSpec, MeridianRegion, PodOptions, REGION_LABEL};
+use crate::region::crd::{BackupSpec, MeridianRegion, POD_REVISION_ANNOTATION, PodOptions, REGION_LABEL};
 
 /// Differs from the nodes' name, so that neither the Services nor the disruption budget select a backup's pod.
 const BACKUP_APP_NAME: &str = "meridian-backup";
+/// The name of the init container, which is also its subcommand.
+pub const BACKUP_CREATE_CONTAINER: &str = "create";
+/// Karpenter ignores [`SAFE_TO_EVICT_ANNOTATION`].
+const DO_NOT_DISRUPT_ANNOTATION: &str = "karpenter.sh/do-not-disrupt";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupKind {
@@ -70,6 +76,7 @@ pub fn backup_cron_job(
     check_pod_template(&options)?;
     options.labels.extend(labels.clone());
     options.annotations.insert(SAFE_TO_EVICT_ANNOTATION.to_owned(), "false".to_owned());
+    options.annotations.insert(DO_NOT_DISRUPT_ANNOTATION.to_owned(), "true".to_owned());
     let mut pod = backup_pod_spec(region, backup, kind);
     apply_pod_template(&mut pod, &options);
     let job = json!({
@@ -78,20 +85,24 @@ pub fn backup_cron_job(
         "activeDeadlineSeconds": backup.timeout_seconds,
         "template": {"metadata": {"labels": options.labels, "annotations": options.annotations}, "spec": pod},
     });
+    let annotations = json!({POD_REVISION_ANNOTATION: revision_hash(job["template"].clone())});
     let spec = json!({
         "schedule": schedule,
         "timeZone": backup.time_zone,
         "suspend": backup.suspend || must_wait,
         "concurrencyPolicy": "Forbid",
-        "jobTemplate": {"metadata": {"labels": metadata.labels}, "spec": job},
+        "jobTemplate": {"metadata": {"labels": metadata.labels, "annotations": annotations}, "spec": job},
     });
     Ok(Some(CronJob { metadata, spec: Some(object_from_manifest(spec)), status: None }))
 }
 
 fn backup_pod_options(region: &MeridianRegion, backup: &BackupSpec) -> PodOptions {
-    // Rules that keep the nodes apart could leave no machine for a backup.
+    // Rules that keep the nodes apart could leave no machine for a backup. Node affinity is kept, because it can select
+    // the image's architecture, or the machines that may process the events.
+    let node_affinity = region.spec.pod.affinity.as_ref().and_then(|affinity| affinity.node_affinity.clone());
+    let affinity = node_affinity.map(|rules| Affinity { node_affinity: Some(rules), ..Affinity::default() });
     let inherited =
-        PodOptions { affinity: None, topology_spread_constraints: Vec::new(), ..region.spec.pod.clone() };
+        PodOptions { affinity, topology_spread_constraints: Vec::new(), ..region.spec.pod.clone() };
     let mut options = json!(inherited);
     override_fields(&mut options, &json!(backup.pod));
     object_from_manifest(options)
@@ -145,7 +156,7 @@ fn backup_pod_spec(region: &MeridianRegion, backup: &BackupSpec, kind: BackupKin
     json!({
         "restartPolicy": "Never",
         "automountServiceAccountToken": false,
-        "initContainers": [container("create", create_options)],
+        "initContainers": [container(BACKUP_CREATE_CONTAINER, create_options)],
         "containers": [container("prune", prune_options)],
         "volumes": volumes,
     })

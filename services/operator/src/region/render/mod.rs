@@ -14,7 +14,9 @@ mod tests;
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod};
 use serde_json::json;
 
-pub use self::backup::{BackupKind, backup_cron_job, backup_key_secret_name, backup_label_selector};
+pub use self::backup::{
+    BACKUP_CREATE_CONTAINER, BackupKind, backup_cron_job, backup_key_secret_name, backup_label_selector,
+};
 pub use self::error::RenderError;
 use self::names::object_from_manifest;
 pub use self::names::{
@@ -27,6 +29,11 @@ pub use self::pod::{ZONE_LABEL, safe_to_evict_value};
 pub use self::seed::{ClusterSeedConfig, SeedNode};
 pub use self::services::{disruption_budget, region_services};
 use crate::region::crd::{MeridianRegion, NodeRecord, POD_REVISION_ANNOTATION};
+
+fn revision_hash(mut inputs: serde_json::Value) -> String {
+    inputs.sort_all_objects();
+    blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned()
+}
 
 /// Renders the objects that exist once for each node.
 #[derive(Clone, Copy)]
@@ -63,15 +70,13 @@ impl NodeManifestRenderer<'_> {
     pub fn pod_revision(&self, id: u32) -> Result<String, RenderError> {
         let options = &self.region.spec.pod;
         template::check_pod_template(options)?;
-        let mut inputs = json!([
+        Ok(revision_hash(json!([
             node_toml::node_settings(self.region, id)?,
             peer_url(self.region, id),
             pod::pod_spec(self.region, id, None, false),
             options.labels,
             options.annotations,
-        ]);
-        inputs.sort_all_objects();
-        Ok(blake3::hash(inputs.to_string().as_bytes()).to_hex()[..16].to_owned())
+        ])))
     }
 
     pub fn pod(&self, node: &NodeRecord) -> Result<Pod, RenderError> {

@@ -366,7 +366,8 @@ fn service_template_sets_the_families_of_services_and_listeners() {
 #[test]
 fn backup_prunes_after_it_succeeds_and_is_not_taken_for_a_node() {
     let backup = json!({"schedule": "@hourly", "url": "s3://b/p", "keepWithin": "30d", "pod": {"serviceAccountName": "b"}});
-    let template = json!({"serviceAccountName": "nodes", "priorityClassName": "high", "affinity": {}});
+    let affinity = json!({"nodeAffinity": {}, "podAntiAffinity": {}});
+    let template = json!({"serviceAccountName": "nodes", "priorityClassName": "high", "affinity": affinity});
     let region = region(json!({"backup": backup, "pod": template}));
     assert_eq!(backup_cron_job(&region, BackupKind::Full, false), Ok(None));
     let cron_job = json!(backup_cron_job(&region, BackupKind::Incremental, false).unwrap());
@@ -382,7 +383,8 @@ fn backup_prunes_after_it_succeeds_and_is_not_taken_for_a_node() {
         ["serviceAccountName", "priorityClassName"].map(|key| spec[key].as_str()),
         [Some("b"), Some("high")]
     );
-    assert!(spec["affinity"].is_null() && !spec.to_string().contains("owner"));
+    assert_eq!(spec["affinity"], json!({"nodeAffinity": {}}));
+    assert!(!spec.to_string().contains("owner"));
 }
 
 #[test]

@@ -12,6 +12,7 @@ from .operations import CLAIM
 
 TRUST_STORE = "/etc/ssl/certs/ca-certificates.crt"
 LOCATION = f"{bucket.URL}/backups"
+BACKUP_CLAIM = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
 EVENTS = range(200)
 # The API server is the OpenID provider. Without `ca_file`, only the trust store can verify it.
 SIGN_ON = """
@@ -41,9 +42,12 @@ def create_region(namespace: Namespace) -> Region:
     )
 
 
-def run_backup(region: Region, job: str, expected: str, cron_job: str = "eu-backup") -> str:
-    """Starts a backup at once, and returns the message of the region's condition."""
+def start_backup(region: Region, job: str, cron_job: str = "eu-backup") -> None:
     run("kubectl", "create", "job", job, f"--from=cronjob/{cron_job}", "--namespace", region.namespace.name)
+
+
+def wait_for_backup(region: Region, job: str, expected: str) -> str:
+    """Waits until a Job has finished, and returns the message of the region's condition."""
     resource = region.namespace.wait(
         f"the region reports job {job}",
         KIND,
@@ -53,6 +57,23 @@ def run_backup(region: Region, job: str, expected: str, cron_job: str = "eu-back
     result = condition(resource, "BackupSucceeded")
     check(result.get("reason") == expected, f"job {job} is reported as {result}")
     return str(result["message"])
+
+
+def run_backup(region: Region, job: str, expected: str, cron_job: str = "eu-backup") -> str:
+    start_backup(region, job, cron_job)
+    return wait_for_backup(region, job, expected)
+
+
+def check_stuck_job(region: Region) -> None:
+    """A Job that cannot start must end once the spec is corrected, because it would block the schedule for a day."""
+    cause = '"mistyped" not found'
+    region.patch(backup={"credentialsSecretName": "mistyped"})
+    region.wait_ready(min_pods=1)
+    start_backup(region, "stuck")
+    wait("the region reports the missing Secret", lambda: cause in str(condition(region.get(), "BackupSucceeded")))
+    region.patch(backup={"credentialsSecretName": "bucket"})
+    message = wait_for_backup(region, "stuck", "BackupFailed")
+    check(cause in message, f"the stopped Job is reported as: {message}")
 
 
 def trust_test_ca(region: Region) -> None:
@@ -84,13 +105,7 @@ def check_backup(region: Region, location: str, copy: str) -> None:
 
 def check_schedule(region: Region) -> None:
     namespace = region.namespace
-    # This Job cannot start. Unless the operator stops it after the correction, it blocks the schedule for a day.
-    region.patch(backup={"suspend": False, "credentialsSecretName": "mistyped"})
-    wait(
-        "the region reports the missing Secret",
-        lambda: '"mistyped" not found' in condition(region.get(), "BackupSucceeded").get("message", ""),
-    )
-    region.patch(backup={"credentialsSecretName": "bucket"})
+    region.patch(backup={"suspend": False})
     wait("a scheduled backup has succeeded", lambda: region.get()["status"]["backup"].get("lastSuccessTime"))
     region.patch(backup={"suspend": True})
     namespace.wait(
@@ -107,9 +122,7 @@ def check_schedule(region: Region) -> None:
 
 def check_volume_backup(region: Region) -> None:
     namespace = region.namespace
-    namespace.create(
-        CLAIM, "backups", {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-    )
+    namespace.create(CLAIM, "backups", BACKUP_CLAIM)
     # The next backup uses a rotated key.
     namespace.delete("Secret", "eu-backup-key")
     region.patch(
@@ -144,5 +157,6 @@ def https_and_backups(namespace: Namespace) -> None:
         trust_test_ca(region)
         wait("the node uses the bucket", lambda: bucket.has_object("eu/meridian-owner.json"))
         check_sign_on(region)
+        check_stuck_job(region)
         check_schedule(region)
         check_volume_backup(region)

@@ -7,6 +7,7 @@ from .. import installation
 from ..api import Object
 from ..harness import Namespace, can_delete, check, collection, expect_rejection, run, scenario, wait
 from ..region import KIND, Region
+from .backups import BACKUP_CLAIM, run_backup
 from .operations import CLAIM, wait_until_deleted
 
 STREAM = "transfers"
@@ -48,7 +49,9 @@ def prune_and_failover(namespace: Namespace) -> None:
     common = {"nodes": 1, "replicationFactor": 1, "service": {"ipFamilies": ["IPv6"]}, "deletionPolicy": "Delete"}
     join = {"secretName": "eu-join"}
     expect_rejection(lambda: Region(namespace, "tiebreak", witness=True, join=join), "a witness needs")
-    eu = Region(namespace, "eu", deletionProtection=True, **common)
+    namespace.create(CLAIM, "backups", BACKUP_CLAIM)
+    backup = {"schedule": "@daily", "suspend": True, "claimName": "backups"}
+    eu = Region(namespace, "eu", deletionProtection=True, backup=backup, **common)
     us = Region(namespace, "us", join=join, **common)
     witness = Region(namespace, "tiebreak", witness=True, join=join, **common)
     for region in (eu, us, witness):
@@ -78,6 +81,10 @@ def prune_and_failover(namespace: Namespace) -> None:
     report = us.query("verify", STREAM, *TENANT, "--wait", "2m")
     check(report["agree"] and len(report["regions"]) == 2, f"verify reports {report}")
     wait("the resumed region serves each event once", lambda: eu.numbers(STREAM, *TENANT) == list(range(200)))
+
+    # The prune deleted the CronJob and its key. A stream that the region does not store must not fail its backup.
+    us.meridian("stream", "create", "restricted", "--regions", "us")
+    run_backup(eu, "resumed", "BackupSucceeded")
 
     namespace.delete(KIND, witness.name, wait_until_gone=False)
     witness.wait_not_ready("tenant payments has --survive region")

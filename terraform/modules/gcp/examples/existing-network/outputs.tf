@@ -12,3 +12,8 @@ output "owner_key_secret" {
   description = "The secret that holds the owner's API key."
   value       = module.bus.owner_key_secret
 }
+
+output "bus" {
+  description = "The cluster's endpoints, CA certificate and other outputs."
+  value       = module.bus
+}

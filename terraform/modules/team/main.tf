@@ -160,3 +160,12 @@ data "meridian_regions" "all" {
     }
   }
 }
+
+locals {
+  tenant_regions = [for region in data.meridian_regions.all.names : region if try(length(var.team.regions) == 0 || contains(var.team.regions, region), true)]
+  # Clients use the first region that they can reach.
+  client_regions = (try(var.team.survive, null) == "region"
+    ? distinct(compact(concat([var.region], local.tenant_regions)))
+    : [coalesce(var.region, data.meridian_regions.all.names[0])]
+  )
+}

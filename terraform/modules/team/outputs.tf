@@ -12,7 +12,7 @@ output "environment" {
   description = "Environment variables for each service, as read by the clients and the `meridian` command. MERIDIAN_API_KEY_FILE is the path on the machine that ran Terraform."
   value = {
     for name, service in local.services : name => merge(
-      { MERIDIAN_ENDPOINT = join(",", data.meridian_regions.all.endpoints[coalesce(var.region, data.meridian_regions.all.names[0])]) },
+      { MERIDIAN_ENDPOINT = join(",", flatten([for region in local.client_regions : data.meridian_regions.all.endpoints[region]])) },
       var.tls_ca == null ? {} : { MERIDIAN_TLS_CA = var.tls_ca },
       service.api_key && local.keys_in_files ? { MERIDIAN_API_KEY_FILE = meridian_api_key.team[name].file } : {},
     )

@@ -36,7 +36,7 @@ variable "team" {
 }
 
 variable "region" {
-  description = "Region that the services connect to. Defaults to the cluster's first region."
+  description = "Region that the services connect to. Defaults to the cluster's first region. With `survive`, they fail over to the tenant's other regions."
   type        = string
   default     = null
 }

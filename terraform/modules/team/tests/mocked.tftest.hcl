@@ -82,6 +82,18 @@ run "keys_for_a_secret_store" {
   }
 }
 
+run "surviving_team_gets_endpoints_in_all_regions" {
+  command = plan
+  variables {
+    region = "eu"
+    team   = { survive = "region", streams = { orders = { readers = ["billing"] } }, services = { billing = { api_key = false } } }
+  }
+  assert {
+    condition     = output.environment.billing.MERIDIAN_ENDPOINT == "https://eu-1:7401,https://us-1:7401,https://us-2:7401"
+    error_message = "The environment is ${jsonencode(output.environment)}."
+  }
+}
+
 run "in_another_region" {
   variables {
     region = "eu"

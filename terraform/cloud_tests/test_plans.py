@@ -32,6 +32,10 @@ class PlanTest(unittest.TestCase):
         with self.terraform.edited(**patch):
             return self.terraform.errors("plan")
 
+    def assert_nothing_was_created(self):
+        resources = json.loads(self.terraform.state())["resources"]
+        self.assertEqual([r["name"] for r in resources if r["mode"] == "managed" and r["instances"]], ["preflight"])
+
     def test_opentofu_plans_a_private_cluster_with_encrypted_disks_in_nine_zones(self):
         plan = example("three-regions", "tofu").plan()
         disks = planned(plan, "aws_ebs_volume.")
@@ -75,8 +79,11 @@ class PlanTest(unittest.TestCase):
             Thread(target=server.handle_request, daemon=True).start()
             with self.terraform.edited(package={"url": "http://127.0.0.1:8000/meridian.deb", "sha256": 64 * "0"}):
                 self.assertIn("but package.sha256 is 000", self.terraform.errors("apply"))
-        resources = json.loads(self.terraform.state())["resources"]
-        self.assertEqual([r["name"] for r in resources if r["mode"] == "managed" and r["instances"]], ["preflight"])
+        self.assert_nothing_was_created()
+
+    def test_file_that_is_no_debian_package_creates_nothing(self):
+        self.assertIn("meridian.deb is not a Debian package", self.terraform.errors("apply"))
+        self.assert_nothing_was_created()
 
     def test_terraform_tests_of_the_modules(self):
         for module in "cluster", "aws":

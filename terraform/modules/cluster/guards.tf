@@ -50,7 +50,7 @@ resource "terraform_data" "plan_time_reads" {
 check "backups" {
   assert {
     condition     = alltrue([for report in local.reports : report.backup_error == ""])
-    error_message = join("\n", [for name, report in local.reports : "The last backup of region ${name} failed: ${report.backup_error}" if report.backup_error != ""])
+    error_message = join("\n", [for name, report in local.reports : "Backups of region ${name}: ${report.backup_error}" if report.backup_error != ""])
   }
 }
 

@@ -60,6 +60,7 @@ class Reconciliation:
         self.recorded_disk = inventory["disks"].get(name)
         self.credentials = Credentials(bucket.cloud, inventory, name)
         self.formatted_disk = ""
+        self.can_tier = self.region["witness"]
         self.members: list[Member] = []
         self.errors: list[Exception] = []
 
@@ -87,6 +88,7 @@ class Reconciliation:
             ready=service.readiness().is_ready,
             problem="; ".join(str(error) or repr(error) for error in failures or self.errors),
             failed=bool(failures),
+            can_tier=self.can_tier,
         )
 
     def attempt(self, step: Callable[[], object]) -> None:
@@ -127,6 +129,10 @@ class Reconciliation:
             raise Pending(problem)
         if self.is_founder and not ACCOUNTS_MARKER.exists():
             self.create_accounts()
+        if not self.region["witness"]:
+            flags = connection_flags(AGENT_ACCOUNT, self.node["endpoint"])
+            metrics = run("meridian", "node", "show", self.node["id"], "--metrics", "--timeout=10s", *flags)
+            self.can_tier = "meridian_tier_store_usable 1" in metrics.splitlines()
 
     def create_accounts(self) -> None:
         with node_user_file(self.credentials.owner_key()) as key:
@@ -168,8 +174,10 @@ class Reconciliation:
                 for member in self.members
             ],
             "disk_gb": {name: node["disk_gb"] for name, node in nodes if node["region"] == self.node["region"]},
-            "backup_error": backups.read_state(self.bucket)["error"] if self.region["backups"] else "",
+            "backup_error": "",
         }
+        if schedule := self.region["backups"]:
+            report["backup_error"] = backups.backup_problem(schedule, backups.read_state(self.bucket), time.time())
         if self.bucket.read(REPORT_KEY) != report:
             self.bucket.write(REPORT_KEY, report)
 

@@ -97,6 +97,8 @@ class Status(TypedDict):
     problem: str
     # Whether the problem needs an operator.
     failed: bool
+    # Whether the node has verified its tiering bucket and master keys. True for a witness.
+    can_tier: bool
 
 
 def digest(value: object) -> str:

@@ -31,6 +31,7 @@ class CommandError(Exception):
         output = "\n".join(line for line in lines if "; retrying for up to " not in line)[-1500:]
         super().__init__(f"`{' '.join(result.args[:3])}` exited with {result.returncode}: {output}")
         self.exit_code = result.returncode
+        self.stdout = result.stdout
 
 
 def run(*command: str | int | Path, environment: dict[str, str] | None = None) -> str:

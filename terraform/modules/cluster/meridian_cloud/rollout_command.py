@@ -30,6 +30,8 @@ def load_package(file: str | None, url: str, checksum: str) -> bytes:
         raise RolloutError(
             f"the package {source} has the checksum {actual}, but package.sha256 is {checksum}. Correct `package`."
         )
+    if not content.startswith(b"!<arch>\ndebian-binary"):
+        raise RolloutError(f"the package {source} is not a Debian package. Set `package` to Meridian's .deb file.")
     return content
 
 

@@ -25,6 +25,10 @@ class NodeState:
         return self.status is not None and self.status["failed"]
 
     @property
+    def has_failed_with_desired(self) -> bool:
+        return self.status is not None and self.has_failed and self.status["revision"] == self.desired
+
+    @property
     def may_restart(self) -> bool:
         return self.status is not None and self.status["running"] and self.status["revision"] != self.approved
 
@@ -36,7 +40,15 @@ class NodeState:
             return self.status["problem"]
         if self.status["revision"] != self.approved:
             return "it has not applied its configuration yet"
-        return "" if self.status["ready"] else "it is not ready"
+        if not self.status["ready"]:
+            return "it is not ready"
+        # Only after the change, which may be the repair that all nodes need.
+        if not self.is_changed and not self.status["can_tier"]:
+            return (
+                "it cannot use tiered storage yet; if this persists, `meridian check` gives the cause. "
+                "After correcting the master keys, change rollout.restart_token"
+            )
+        return ""
 
 
 @dataclass(frozen=True)
@@ -60,7 +72,9 @@ class Done:
 
 
 def next_step(nodes: list[NodeState]) -> Approve | Wait | Fail | Done:
-    changed = [node for node in nodes if node.is_changed]
+    # A change that has broken one node must not reach another that is only rebooting or catching up.
+    is_suspect = any(node.has_failed_with_desired for node in nodes)
+    changed = [node for node in nodes if node.is_changed and (node.has_failed or not node.has_disk or not is_suspect)]
     stopped = [node.name for node in changed if not node.has_disk or (node.status and not node.status["running"])]
     if stopped:
         return Approve(stopped)

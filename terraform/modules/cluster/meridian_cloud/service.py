@@ -78,7 +78,7 @@ def check_not_crashed() -> None:
     state = unit_property("SubState")
     if state == "failed" or (state == "auto-restart" and int(unit_property("NRestarts")) >= 2):
         log = run("journalctl", "--unit", UNIT, "--lines", 10, "--output", "cat")
-        raise Failure(f"{UNIT} exits with an error:\n{log}")
+        raise Failure(f"{UNIT} exits with an error:\n{log}\nTo start it again, change rollout.restart_token.")
 
 
 class Readiness(NamedTuple):

@@ -34,6 +34,17 @@ run "create" {
   }
 }
 
+run "sign_on_with_login_parameters" {
+  command = plan
+  variables {
+    settings = { auth = { oidc = [{ issuer = "https://login.invalid", audience = "bus", login_parameters = { audience = "bus" } }] } }
+  }
+  assert {
+    condition     = strcontains(local.installations["us-1"].configuration, "\nlogin_parameters = { \"audience\" = \"bus\" }\n")
+    error_message = "login_parameters is not a TOML table."
+  }
+}
+
 run "overlapping_ranges" {
   command = plan
   variables {

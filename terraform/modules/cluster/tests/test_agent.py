@@ -1,15 +1,17 @@
 """Tests the agent's decisions about membership, secrets and backups."""
 
 import unittest
-from unittest.mock import Mock
+from subprocess import CompletedProcess
+from unittest.mock import Mock, patch
 
-from meridian_cloud.backups import due_backup
+from meridian_cloud.backups import back_up_if_due, backup_problem, due_backup
 from meridian_cloud.credentials import Credentials
-from meridian_cloud.host import Pending
+from meridian_cloud.host import CommandError, Pending
 from meridian_cloud.membership import admission_commands, is_backup_node, membership_problem
 
 REGIONS = {1: "us", 2: "eu", 3: "tie"}
 NODES = {id: {"id": id, "region": REGIONS[id % 2000 // 100]} for id in (101, 102, 4103, 201, 202, 203, 301)}
+SCHEDULE = {"every_hours": 6, "keep_days": 14}
 DEPLOYMENT = {
     "seed": 101,
     "regions": {name: {"witness": name == "tie", "secrets": {"owner": "owner"}} for name in REGIONS.values()},
@@ -55,6 +57,21 @@ class SecretsTest(unittest.TestCase):
 
 
 class BackupTest(unittest.TestCase):
+    def test_no_retry_hides_missed_events(self):
+        for stdout, retry in [('{"lost": ["clicks"]}', None), ('{"lost": []}', "incremental"), ("", "incremental")]:
+            bucket, error = Mock(read=lambda key: None), CommandError(CompletedProcess([], 1, stdout, "the cause"))
+            with patch("meridian_cloud.backups.run", side_effect=error), patch("builtins.print"):
+                back_up_if_due(bucket, SCHEDULE, "url", "endpoint")
+            state = bucket.write.call_args.args[1]
+            self.assertEqual(due_backup(SCHEDULE, state, state["attempted_at"] + 3600), retry)
+            self.assertIn("the cause", state["error"])
+
+    def test_backups_that_have_stopped_are_reported(self):
+        state = {"attempted_at": 1, "full_at": 1, "error": ""}
+        self.assertEqual(backup_problem(SCHEDULE, state, 12 * 3600), "")
+        self.assertIn("over 13 hours old", backup_problem(SCHEDULE, state, 14 * 3600))
+        self.assertIn("first backup", backup_problem(SCHEDULE, state | {"attempted_at": 0}, 1))
+
     def test_schedule(self):
         now = 10**9
         for hours_since_attempt, days_since_full, error, expected in [
@@ -68,4 +85,4 @@ class BackupTest(unittest.TestCase):
         ]:
             attempted_at, full_at = now - hours_since_attempt * 3600, now - days_since_full * 86400
             state = {"attempted_at": attempted_at, "full_at": full_at, "error": error}
-            self.assertEqual(due_backup({"every_hours": 6, "keep_days": 14}, state, now), expected)
+            self.assertEqual(due_backup(SCHEDULE, state, now), expected)

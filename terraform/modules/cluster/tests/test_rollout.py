@@ -8,7 +8,7 @@ from meridian_cloud.documents import INVENTORY_KEY, ControlBucket, approval_key,
 from meridian_cloud.rollout import Rollout, RolloutError
 from meridian_cloud.rollout_plan import Approve, Fail, NodeState, Wait, next_step
 
-HEALTHY = {"running": True, "ready": True, "problem": "", "failed": False, "ca_certificate": "CA"}
+HEALTHY = {"running": True, "ready": True, "problem": "", "failed": False, "can_tier": True, "ca_certificate": "CA"}
 
 
 def node(name, approved="old", has_disk=True, silent=False, **status):
@@ -26,12 +26,25 @@ class NextStepTest(unittest.TestCase):
         for fault in ({"silent": True}, {"ready": False}, {"failed": True, "problem": "invalid settings"}):
             self.assertEqual(next_step([node("a"), node("b", **fault)]), Approve(["b"]))
 
+    def test_a_wrong_master_key_stops_the_rollout_but_not_its_repair(self):
+        self.assertIsInstance(next_step([node("a", "new", can_tier=False), node("b")]), Wait)
+        self.assertIsInstance(next_step([node("a", "new", can_tier=False)]), Wait)
+        self.assertEqual(next_step([node(name, can_tier=False) for name in "abc"]), Approve(["a"]))
+
     def test_silent_nodes_are_not_assumed_to_be_down(self):
         self.assertIsInstance(next_step([node("a", silent=True), node("b", silent=True)]), Wait)
 
     def test_new_and_stopped_nodes_do_not_wait(self):
         nodes = [node("a", silent=True), node("b", running=False), node("c", None, has_disk=False, silent=True)]
         self.assertEqual(next_step(nodes), Approve(["b", "c"]))
+
+    def test_a_release_that_crashes_does_not_reach_a_rebooting_node(self):
+        crash = {"running": False, "ready": False, "failed": True, "problem": "it crashes"}
+        first = node("a", "new", **crash)
+        for is_running in (False, True):
+            nodes = [first, node("b", running=is_running, ready=False), node("c")]
+            self.assertEqual(next_step(nodes), Fail({"a": "it crashes"}))
+        self.assertEqual(next_step([first, node("b", **crash)]), Approve(["b"]))
 
     def test_unready_nodes_take_turns(self):
         second = node("b", ready=False)

@@ -46,7 +46,6 @@ class Workspace:
 
     def use_example(self, example: str, **variables: Any) -> None:
         shutil.copy(self.folder.parent / example / "main.tf", self.folder)
-        (self.folder / "outputs.tf").write_text('output "bus" { value = module.bus }\n')
         (self.folder / "terraform.tfvars.json").write_text(json.dumps(variables))
         mirrors = [TOOLS / "mirror"]
         if example == "team":
@@ -87,8 +86,9 @@ class Workspace:
             )
 
     def summary(self) -> str:
-        """The end of the last command's output, without progress messages."""
-        return re.sub(r"(?m)^module\..*\n", "", self.log.read_text())[-6000:]
+        """All errors of the last command, or else the end of its output, without progress messages."""
+        output, marker, errors = re.sub(r"(?m)^module\..*\n", "", self.log.read_text()).partition("\nError: ")
+        return marker + errors or output[-6000:]
 
     def run(self, *arguments: str) -> None:
         if self.start(*arguments).wait():
@@ -113,5 +113,5 @@ class Workspace:
     def state(self) -> str:
         return (self.folder / "terraform.tfstate").read_text()
 
-    def output(self, name: str) -> Any:
-        return json.loads(self.state())["outputs"]["bus"]["value"][name]
+    def output(self, key: str, name: str = "bus") -> Any:
+        return json.loads(self.state())["outputs"][name]["value"][key]

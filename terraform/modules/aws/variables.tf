@@ -98,7 +98,7 @@ variable "client_cidrs" {
 }
 
 variable "admin_cidrs" {
-  description = "IPv4 ranges that may connect to the nodes' console and metrics (port 7601) and to SSH."
+  description = "IPv4 ranges that may connect to the nodes' console and metrics (port 7601) and to SSH. Install SSH keys with `startup_script`."
   type        = set(string)
   default     = []
   nullable    = false

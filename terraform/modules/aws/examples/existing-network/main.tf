@@ -24,3 +24,8 @@ module "bus" {
     tiebreak = { id = 3, location = "eu-west-3", cidr = "10.3.0.0/24", witness = true }
   }
 }
+
+output "bus" {
+  description = "The cluster's endpoints, CA certificate and other outputs."
+  value       = module.bus
+}

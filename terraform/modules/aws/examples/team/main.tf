@@ -64,16 +64,18 @@ module "shop" {
 }
 
 output "environment" {
-  description = "Each service's environment variables."
-  value       = module.shop.environment
-}
-
-output "public_endpoints" {
-  description = "gRPC and Kafka addresses, by region."
-  value       = module.bus.public_endpoints
+  description = "Each service's environment variables. To survive a region, a service needs endpoints in the others too."
+  value = { for name, variables in module.shop.environment : name => merge(variables, {
+    MERIDIAN_ENDPOINT = join(",", [for region in ["us", "eu", "ap"] : module.bus.public_endpoints[region].grpc])
+  }) }
 }
 
 output "tls_ca_pem" {
   description = "The contents of ca.crt for the services."
   value       = module.bus.tls_ca_pem
+}
+
+output "bus" {
+  description = "The cluster's endpoints, CA certificate and other outputs."
+  value       = module.bus
 }

@@ -19,3 +19,8 @@ module "bus" {
     ap = { id = 3, location = "ap-southeast-1", cidr = "10.3.0.0/20" }
   }
 }
+
+output "bus" {
+  description = "The cluster's endpoints, CA certificate and other outputs."
+  value       = module.bus
+}

@@ -55,6 +55,10 @@ module "cluster" {
       kafka_port = local.node_port_bases.kafka + node.number
     } : null
   } }
+  machine_plans = { for name, node in local.nodes : name => {
+    is_new           = lookup(aws_instance.node[name].tags, "meridian-planned-at", "") == plantimestamp()
+    is_disk_attached = contains(data.aws_ebs_volumes.attached[node.region].ids, aws_ebs_volume.data[name].id)
+  } }
 
   data_resources = [for resources in [
     aws_ebs_volume.data, aws_s3_bucket.this, aws_s3_bucket_public_access_block.this, aws_s3_object.report,

@@ -37,14 +37,15 @@ data "aws_ec2_instance_type" "node" {
   }
 }
 
+# The defaults of gp3 are explicit, because a volume keeps its speed when an argument is removed.
 resource "aws_ebs_volume" "data" {
   for_each          = local.nodes
   region            = each.value.location
   availability_zone = each.value.zone
   type              = "gp3"
   size              = each.value.disk_gb
-  iops              = var.regions[each.value.region].disk_iops
-  throughput        = var.regions[each.value.region].disk_throughput
+  iops              = coalesce(var.regions[each.value.region].disk_iops, 3000)
+  throughput        = coalesce(var.regions[each.value.region].disk_throughput, 125)
   encrypted         = true
   final_snapshot    = !var.delete_data
   tags              = merge(local.tags, { Name = "${var.name}-${each.key}" })
@@ -52,6 +53,17 @@ resource "aws_ebs_volume" "data" {
   # The final snapshot of a large volume takes much longer than the default.
   timeouts {
     delete = "6h"
+  }
+}
+
+data "aws_ebs_volumes" "attached" {
+  for_each = var.regions
+  region   = each.value.location
+  tags     = { "meridian-cluster" = var.name }
+
+  filter {
+    name   = "status"
+    values = ["in-use"]
   }
 }
 
@@ -79,7 +91,7 @@ resource "aws_instance" "node" {
   instance_type        = data.aws_ec2_instance_type.node[each.value.region].instance_type
   iam_instance_profile = aws_iam_instance_profile.node[each.value.region].name
   user_data_base64     = base64gzip(module.cluster.bootstrap[each.key])
-  tags                 = merge(local.tags, { Name = "${var.name}-${each.key}" })
+  tags                 = merge(local.tags, { Name = "${var.name}-${each.key}", "meridian-planned-at" = plantimestamp() })
 
   primary_network_interface {
     network_interface_id = aws_network_interface.node[each.key].id
@@ -105,8 +117,12 @@ resource "aws_instance" "node" {
   ]
 
   lifecycle {
-    # Each of these could stop or replace all machines at once.
-    ignore_changes = [ami, instance_type, user_data, user_data_base64, root_block_device]
+    ignore_changes = [
+      # Each of these could stop or replace all machines at once.
+      ami, instance_type, user_data, user_data_base64, root_block_device,
+      # Only a new machine gets this plan's time.
+      tags["meridian-planned-at"],
+    ]
 
     precondition {
       condition     = length(base64gzip(module.cluster.bootstrap[each.key])) * 3 / 4 <= 16384

@@ -1,4 +1,4 @@
-# Refuses plans that would delete a member's disk, and stops `destroy` before the data.
+# Refuses plans that would delete a member's disk or stop several of a region's nodes, and stops `destroy` before the data.
 
 locals {
   reports = { for name in keys(var.regions) : name => jsondecode(var.reports[name]) }
@@ -33,6 +33,28 @@ resource "terraform_data" "membership" {
     precondition {
       condition     = length(local.shrunk_disks[each.key]) == 0
       error_message = "The disks of region ${each.key} cannot shrink: ${join(", ", local.shrunk_disks[each.key])}. Restore disk_gb."
+    }
+  }
+}
+
+locals {
+  node_names = { for name, node in local.layout : node.id => name }
+  # The members that are down during the apply, each with whether the plan causes that. A report is stale once a region's machines are gone,
+  # so a node counts as running only while its disk is attached.
+  outages = { for region, report in local.reports : region => {
+    for member in report.members : lookup(local.node_names, member.id, member.id) =>
+    member.live ? try(var.machine_plans[local.node_names[member.id]].is_disk_attached, false) : false
+    if member.region == region && (!member.live || try(var.machine_plans[local.node_names[member.id]].is_new, false))
+  } }
+}
+
+resource "terraform_data" "availability" {
+  for_each = toset(keys(var.regions))
+
+  lifecycle {
+    precondition {
+      condition     = length(local.outages[each.key]) <= 1 || !anytrue(values(local.outages[each.key]))
+      error_message = "This plan would leave several nodes of region ${each.key} down at once: ${join(", ", [for name, is_planned in local.outages[each.key] : "${name} (${is_planned ? "to be replaced" : "already down"})"])}. Repair the nodes that are down, and then replace one machine per apply. To keep a tainted machine, run `terraform untaint`. To replace several broken machines, delete them first."
     }
   }
 }

@@ -189,6 +189,11 @@ variable "machines" {
   }))
 }
 
+variable "machine_plans" {
+  description = "For each node, whether this plan creates or replaces its machine, and whether its disk is attached before the apply. For an existing node, both must be known at plan time."
+  type        = map(object({ is_new = bool, is_disk_attached = bool }))
+}
+
 variable "public_hosts" {
   description = "Host of each region's internet-facing load balancer, which forwards ports 7402 and 9094."
   type        = map(string)

@@ -20,6 +20,9 @@ locals {
     name => [for zone in zones : zone if length(data.google_compute_machine_types.offered["${name}/${zone}"].machine_types) > 0]
   }
 
+  # Existing machines ignore it, so it identifies those that this plan creates or replaces.
+  new_machine_description = "Meridian node, planned at ${plantimestamp()}"
+
   outdated_machines = { for name, node in local.nodes : name => "google_compute_instance.node[\"${name}\"]" if(
     google_compute_instance.node[name].machine_type != local.machine_types[node.region] ||
     basename(google_compute_instance.node[name].boot_disk[0].initialize_params[0].image) != basename(local.images[node.region])
@@ -50,6 +53,7 @@ resource "google_compute_instance" "node" {
   for_each = local.nodes
 
   name           = "${local.prefix}-${each.key}"
+  description    = local.new_machine_description
   zone           = each.value.zone
   machine_type   = local.machine_types[each.value.region]
   desired_status = "RUNNING"
@@ -108,7 +112,7 @@ resource "google_compute_instance" "node" {
 
   lifecycle {
     # Editing an instance in the console can set key_revocation_action_type, and resetting that would replace it.
-    ignore_changes = [boot_disk, machine_type, metadata, key_revocation_action_type]
+    ignore_changes = [boot_disk, description, machine_type, metadata, key_revocation_action_type]
   }
 }
 

@@ -26,6 +26,10 @@ module "cluster" {
       host = google_compute_address.public_node[name].address, grpc_port = 7402, kafka_port = 9094
     } : null
   } }
+  machine_plans = { for name, machine in google_compute_instance.node : name => {
+    is_new           = machine.description == local.new_machine_description
+    is_disk_attached = try(length(google_compute_disk.data[name].users), 0) > 0
+  } }
 
   data_resources = [
     values(terraform_data.disk)[*].id,

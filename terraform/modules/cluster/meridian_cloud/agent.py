@@ -165,12 +165,19 @@ class Reconciliation:
         if problem := membership_problem(self.node, self.members):
             raise Pending(problem)
 
+    def is_live(self, member: Member) -> bool:
+        if member["state"] != "witness":
+            return member["state"] in ("live", "draining")
+        # The cluster does not track a witness's liveness. A witness omits itself, because its report would outlive it.
+        others = [node for node in self.deployment["nodes"].values() if node != self.node]
+        return any(service.accepts_peers(node["hosts"][0]) for node in others if node["id"] == member["node"])
+
     def write_report(self) -> None:
         """Writes the facts that guards.tf checks at plan time."""
         nodes = self.deployment["nodes"].items()
         report = {
             "members": [
-                {"id": member["node"], "region": member["region"], "live": member["state"] in ("live", "draining")}
+                {"id": member["node"], "region": member["region"], "live": self.is_live(member)}
                 for member in self.members
             ],
             "disk_gb": {name: node["disk_gb"] for name, node in nodes if node["region"] == self.node["region"]},

@@ -46,7 +46,7 @@ class Node(TypedDict):
     device: str
     file_system: str
     disk_gb: int
-    # Names that the node's certificate must cover.
+    # Names that the node's certificate must cover. The first is the node's own.
     hosts: list[str]
 
 

@@ -2,6 +2,7 @@
 
 import hashlib
 import http.client
+import socket
 import ssl
 from contextlib import closing
 from pathlib import Path
@@ -79,6 +80,14 @@ def check_not_crashed() -> None:
     if state == "failed" or (state == "auto-restart" and int(unit_property("NRestarts")) >= 2):
         log = run("journalctl", "--unit", UNIT, "--lines", 10, "--output", "cat")
         raise Failure(f"{UNIT} exits with an error:\n{log}\nTo start it again, change rollout.restart_token.")
+
+
+def accepts_peers(host: str) -> bool:
+    try:
+        socket.create_connection((host, 7501), timeout=3).close()
+    except OSError:
+        return False
+    return True
 
 
 class Readiness(NamedTuple):

@@ -13,6 +13,7 @@ variables {
   cloud           = { adapter = "aws", packages = [], account = "1" }
   data_resources  = []
   prerequisites   = []
+  machine_plans   = {}
   available_zones = { us = ["a", "b", "c", "d"], eu = ["a", "b", "c"], uk = ["a", "b", "c"], small = ["a", "b"] }
   stores = { for name in ["us", "eu", "uk", "small"] :
     name => { control_bucket = name, tiering_url = "s3://tiering/${name}", secrets = { ca = "ca", owner = "owner" } }
@@ -42,6 +43,36 @@ run "sign_on_with_login_parameters" {
   assert {
     condition     = strcontains(local.installations["us-1"].configuration, "\nlogin_parameters = { \"audience\" = \"bus\" }\n")
     error_message = "login_parameters is not a TOML table."
+  }
+}
+
+run "replacing_two_running_machines" {
+  command = plan
+  variables {
+    machine_plans = { for name in ["us-1", "us-2"] : name => { is_new = true, is_disk_attached = true } }
+  }
+  expect_failures = [terraform_data.availability]
+}
+
+run "replacing_a_machine_while_another_is_down" {
+  command = plan
+  variables {
+    machine_plans = { for name in ["eu-1"] : name => { is_new = true, is_disk_attached = true } }
+  }
+  expect_failures = [terraform_data.availability]
+}
+
+run "one_running_or_down_machine_per_region_can_be_replaced" {
+  command = plan
+  variables {
+    machine_plans = { for name in ["us-1", "eu-2"] : name => { is_new = true, is_disk_attached = true } }
+  }
+}
+
+run "terminated_machines_can_return_together" {
+  command = plan
+  variables {
+    machine_plans = { for name in ["eu-1", "eu-2", "eu-3"] : name => { is_new = true, is_disk_attached = false } }
   }
 }
 

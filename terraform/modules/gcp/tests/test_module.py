@@ -60,6 +60,11 @@ REFUSED_PLANS = {
     "needs hyperdisk-balanced": CREATE + plan_eu(machine_type="n4-standard-4"),
     "eu-1 has 200 GiB": CREATE + plan_eu(report(disk_gb={"eu-1": 200}), disk_gb=100),
     "would give eu-1 an empty disk": CREATE + plan('plan_options {\n replace = [google_compute_disk.data["eu-1"]]\n}'),
+    "at once: eu-1 (to be replaced), eu-3 (to be replaced).": CREATE
+    + plan(
+        report(members=[{"id": id, "region": "eu", "live": True} for id in (201, 202, 203)])
+        + '\nplan_options {\n replace = [google_compute_instance.node["eu-1"], google_compute_instance.node["eu-3"]]\n}'
+    ),
     "Restore the provider's project": CREATE
     + plan(override("google_compute_zones.all", project="other", names=["zone-a", "zone-b", "zone-c"])),
     # The new tag changes every bucket, which must not defer the check to the apply.

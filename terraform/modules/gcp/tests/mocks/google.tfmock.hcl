@@ -24,6 +24,10 @@ mock_data "google_storage_bucket_object_content" {
   defaults = { content = "the CA certificate" }
 }
 
+mock_resource "google_compute_disk" {
+  defaults = { users = ["machine"] }
+}
+
 # The provider validates the format of these values where they are used.
 mock_resource "google_compute_network" {
   defaults = { id = "projects/acme-bus/global/networks/new" }

@@ -23,6 +23,8 @@ METADATA_TOKEN = "metadata-token"
 moto = DomainDispatcherApplication(create_backend_app)
 # moto is not thread-safe, and conditional writes must be atomic.
 lock = threading.Lock()
+# Responses to successful changes, by the ID that all attempts of an SDK call share.
+responses: dict[str, Any] = {}
 
 
 def metadata(request: Any) -> Any:
@@ -95,7 +97,13 @@ def handle(request: Any) -> Any:
     if not scope:
         return Response("the request is not signed", status=403)
     key, location, service = scope.groups()
+    is_read = request.method == "GET" or b"Action=Describe" in body or b"Action=Get" in body
+    call = request.headers.get("Amz-Sdk-Invocation-Id")
     with lock:
+        # Under load, the provider's SDK can lose a response and repeat the call, which must not take effect twice.
+        if call in responses:
+            print(f"repeated call: {request.method} {request.path} {body[:80]!r}", flush=True)
+            return responses[call]
         profile = key.removeprefix(ROLE_KEY_PREFIX)
         if profile != key and (reason := denial(request, profile, service, location)):
             with (WORK / "denied.log").open("a") as log:
@@ -103,7 +111,8 @@ def handle(request: Any) -> Any:
             return Response(f"<Error><Code>AccessDenied</Code><Message>{reason}</Message></Error>", status=403)
         response = Response.from_app(moto, request.environ, buffered=True)
         moto_gaps.tag_new_bucket(request.path, body)
-    is_read = request.method == "GET" or b"Action=Describe" in body or b"Action=Get" in body
+        if call and not is_read and response.status_code < 300:
+            responses[call] = response
     if service in ("ec2", "elasticloadbalancing", "route53") and not is_read:
         # Tells the runner to read this location again.
         (WORK / "changed" / location).touch()

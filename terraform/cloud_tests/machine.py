@@ -33,6 +33,9 @@ for group in /sys/fs/cgroup{,/systemd,/unified}; do
 done
 exec "$@"
 """
+# Without this capability, a mounted file system cannot grow, and a script that records the size replaces resize2fs.
+CAN_RESIZE = "sys_resource" in run("setpriv", "--dump")
+RESIZE_RECORDER = '#!/bin/sh\nblockdev --getsize64 "$1" >/root/resized\n'
 
 
 class Machine:
@@ -57,6 +60,8 @@ class Machine:
         }
         for path, text in files.items():
             replace_file(self.root / path, text + "\n")
+        if not CAN_RESIZE:
+            (self.root / "usr/sbin/resize2fs").write_text(RESIZE_RECORDER)
         user_data = base64.b64decode(attribute["UserData"]["Value"])
         (self.root / "var/lib/cloud/seed/nocloud/user-data").write_bytes(user_data)
         replace_file(WORK / "profiles" / instance.interface.address, instance.profile)

@@ -12,6 +12,7 @@ import time
 import unittest
 
 from .cluster import Cluster, machine_pids, node_pids, on
+from .machine import CAN_RESIZE
 from .package import build_package
 from .support import CLIENT_ADDRESS, WORK, aws, run, wait_until
 from .workspace import EXAMPLE_REGIONS, Workspace
@@ -35,6 +36,11 @@ def volumes():
     return {
         v["VolumeId"] for location in LOCATIONS.values() for v in aws("ec2", location).describe_volumes()["Volumes"]
     }
+
+
+def snapshots():
+    clients = [aws("ec2", location) for location in LOCATIONS.values()]
+    return {snapshot["SnapshotId"] for client in clients for snapshot in client.describe_snapshots()["Snapshots"]}
 
 
 def buckets():
@@ -75,6 +81,11 @@ class ClusterTest(unittest.TestCase):
     @property
     def cluster(self):
         return Cluster(self.terraform)
+
+    def run_as_service(self, service, command, stdin=""):
+        variables = [f"{name}={value}" for name, value in self.terraform.output(service, "environment").items()]
+        program = ["env", f"--chdir={self.terraform.folder}", *variables, os.environ["MERIDIAN_BIN"]]
+        return run(*program, *command.split(), stdin=stdin)
 
     def assert_has_events(self, region):
         events = self.cluster.meridian(region, f"consume orders --from=start --limit={len(EVENTS)}")
@@ -162,11 +173,18 @@ class ClusterTest(unittest.TestCase):
         on("us-2", "rm /etc/default/meridian-agent; systemctl restart meridian-agent")
         self.assertEqual(node_pids(), pids)
 
-    def test_09_new_image_and_type_change_no_machine(self):
+    def test_09_machines_are_replaced_only_singly_and_on_request(self):
         regions = {"us": {"image": "ami-0123abcd"}, "eu": {"machine_type": "m6i.2xlarge"}}
         with self.terraform.edited(regions=regions, startup_script="echo new"):
             self.assertEqual(list(self.terraform.plan("-refresh=false")), [])
         self.assertIn("eu-1, eu-2, eu-3, us-1, us-2, us-3", " ".join(self.terraform.log.read_text().split()))
+
+        flags = [f'-replace=module.bus.aws_instance.node["{name}"]' for name in ("eu-1", "us-1", "us-3")]
+        # A new node must not defer the check to the apply.
+        with self.terraform.edited(regions={"us": {"nodes": 5}}):
+            errors = self.terraform.errors("plan", "-refresh=false", *flags)
+        self.assertIn("region us down at once: us-1 (to be replaced), us-3 (to be replaced).", errors)
+        self.assertNotIn("region eu", errors)
 
     def test_10_plans_that_lose_disks_are_refused(self):
         with self.terraform.edited(
@@ -229,21 +247,19 @@ class ClusterTest(unittest.TestCase):
 
     def test_14_growth_restarts_no_node(self):
         pids = node_pids()
-        can_resize = "sys_resource" in run("setpriv", "--dump")
-        if not can_resize:
+        if not CAN_RESIZE:
             skipped("growing a mounted file system needs CAP_SYS_RESOURCE, so only the call to resize2fs is checked")
-            recorder = '#!/bin/sh\nblockdev --getsize64 "$1" >/root/resized\n'
-            for name in "ap-1", "ap-2", "ap-3":
-                on(name, "cat >/usr/sbin/resize2fs", recorder)
         self.terraform.edit(regions={"us": {"nodes": 4}, "ap": {"disk_gb": 2 * DISK_GB}, **NEW_REGIONS})
         self.assertEqual(deleted(self.terraform.plan()), set())
         self.terraform.run("apply", "plan")
         self.assertLessEqual(pids.items(), node_pids().items())
         self.assertEqual(len(self.cluster.nodes), 14)
         self.assert_members_match_outputs()
-        size = on("ap-1", "findmnt -bno SIZE /var/lib/meridian" if can_resize else "cat /root/resized")
+        size = on("ap-1", "findmnt -bno SIZE /var/lib/meridian" if CAN_RESIZE else "cat /root/resized")
         self.assertGreater(int(size), 1.9 * (DISK_GB << 30))
         self.assert_has_events("uk")
+        with self.terraform.edited(regions={"tiebreak": {"generations": {"1": 1}}}):
+            self.assertIn("reports as live: 501 (region tiebreak)", self.terraform.errors("plan", "-refresh=false"))
 
     def test_15_destroy_keeps_the_data(self):
         kept = {node["disk"] for node in self.cluster.nodes.values()}, buckets(), secrets()
@@ -253,20 +269,31 @@ class ClusterTest(unittest.TestCase):
 
     def test_16_apply_brings_the_cluster_back_and_continues_to_a_team(self):
         self.terraform.use_example("team", package=build_package("2"), client_cidrs=CLIENTS)
-        # For the next test.
+        # For the last test.
         self.terraform.edit(delete_data=True)
         self.terraform.run("apply")
         self.assert_members_match_outputs()
         for region in "us", "uk":
             self.assert_has_events(region)
         self.assertIn("survive: region", self.cluster.meridian("eu", "export --yaml --tenant=shop"))
-        self.cluster.meridian("eu", "publish orders --tenant=shop --text", "order")
-        self.assertEqual(self.cluster.meridian("ap", "consume orders --tenant=shop --from=start --limit=1"), "order\n")
 
-    def test_17_delete_data_leaves_nothing(self):
+    def test_17_the_teams_services_survive_their_home_region(self):
+        (self.terraform.folder / "ca.crt").write_text(self.terraform.output("tls_ca_pem"))
+        self.run_as_service("checkout", "publish orders --text", "before")
+        for node in self.cluster.nodes.values():
+            if node["region"] == "us":
+                aws("ec2", LOCATIONS["us"]).terminate_instances(InstanceIds=[node["machine"]])
+        wait_until("region us has stopped", lambda: not any(name.startswith("us-") for name in machine_pids()))
+        self.run_as_service("checkout", "publish orders --text", "after")
+        events = self.run_as_service("billing", "consume orders --from=start --limit=2")
+        self.assertCountEqual(events.splitlines(), ["before", "after"])
+
+    def test_18_delete_data_leaves_nothing(self):
         # The team's deletion protection would stop `destroy`.
         self.terraform.run("state rm", "module.shop")
         self.terraform.use_example("three-regions", package=build_package("2"))
+        before = snapshots()
         self.terraform.run("destroy", "-refresh=false")
+        self.assertEqual(snapshots(), before)
         self.assertEqual((volumes(), buckets(), secrets()), (set(), set(), {}))
         self.assertEqual(json.loads(self.terraform.state())["resources"], [])

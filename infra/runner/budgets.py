@@ -90,6 +90,8 @@ BUDGETS = {
     "package:hosts": Budget(cpu=195, elapsed=430),
     "build-operator": Budget(cpu=215),
     "kubernetes:short": Budget(cpu=55, elapsed=130),
+    "kubernetes:platform": Budget(cpu=55, elapsed=230),
+    "kubernetes:recovery": Budget(cpu=55, elapsed=280),
     "released:0.1.0:rust": Budget(cpu=110, elapsed=130),
     "released:0.1.0:rust-source": Budget(cpu=120, elapsed=155),
     "released:0.2.0:examples": Budget(cpu=90, elapsed=90),

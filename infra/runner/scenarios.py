@@ -246,6 +246,8 @@ ROTATION = [
     ),
     end_to_end("package:hosts", "infra/package/test.sh hosts", "infra/package/*", "docs/get-started/install.md"),
     kubernetes("kubernetes:short", "short", *KUBERNETES_FILES),
+    kubernetes("kubernetes:platform", "managed-platform crd-upgrade", *KUBERNETES_FILES),
+    kubernetes("kubernetes:recovery", "https-and-backups prune-and-failover", *KUBERNETES_FILES, "infra/package/*"),
     *released(in_rotation=True),
 ]
 

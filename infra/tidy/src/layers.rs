@@ -445,6 +445,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-wan",
             "meridian-registry",
             "meridian-registry-rest",
+            "meridian-http",
             "meridian-search",
             "meridian-compaction",
         ],
@@ -672,6 +673,11 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-wire",
         ],
         forbidden_libraries: &["rocksdb", "openraft", "axum"],
+    },
+    LayerRule {
+        crate_name: "meridian-http",
+        allowed_crates: &["meridian-gateway", "meridian-transport", "meridian-types", "meridian-wire"],
+        forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {
         crate_name: "meridian-registry-rest",

@@ -14,7 +14,7 @@ use meridian_quota::{ConnectionLimiter, ConnectionPermit};
 use meridian_tls::{MaybeTlsStream, PeerCertificate, ServerTls};
 use meridian_wire::{ApiError, Reason};
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Sleep;
@@ -300,6 +300,8 @@ pub fn canonical_remote_address(stream: &TcpStream) -> Option<SocketAddr> {
 pub struct ClientStream {
     stream: MaybeTlsStream<TcpStream>,
     connection: Connection,
+    /// Bytes that were read to detect the protocol. The next read returns them again.
+    peeked_bytes: Vec<u8>,
     /// Timer that closes the connection. The first byte received cancels the timer, unless the connection was rejected
     /// for exceeding a limit.
     close_timer: Option<Pin<Box<Sleep>>>,
@@ -334,6 +336,7 @@ impl ClientStream {
         Self {
             stream,
             connection: Connection(Arc::new(state)),
+            peeked_bytes: Vec::new(),
             close_timer,
             bytes_since_queue_flush: 0,
             linger_timer: None,
@@ -344,6 +347,18 @@ impl ClientStream {
     pub fn connection(&self) -> &Connection {
         &self.connection
     }
+
+    /// Returns whether the client starts with an HTTP/1 method, as opposed to the `PRI` of the HTTP/2 preface.
+    pub(crate) async fn detect_http1(&mut self) -> io::Result<bool> {
+        // A client that has negotiated HTTP/2 may wait for the server's settings before it sends anything.
+        if self.stream.is_http2() {
+            return Ok(false);
+        }
+        let mut prefix = [0_u8; 2];
+        self.read_exact(&mut prefix).await?;
+        self.peeked_bytes = prefix.to_vec();
+        Ok(prefix.iter().all(u8::is_ascii_uppercase) && &prefix != b"PR")
+    }
 }
 
 impl AsyncRead for ClientStream {
@@ -352,6 +367,11 @@ impl AsyncRead for ClientStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.peeked_bytes.is_empty() {
+            let len = self.peeked_bytes.len().min(buffer.remaining());
+            buffer.put_slice(self.peeked_bytes.drain(..len).as_slice());
+            return Poll::Ready(Ok(()));
+        }
         if self.bytes_since_queue_flush >= BYTES_BETWEEN_QUEUE_FLUSHES {
             // It is safe to move h2's queued DATA frames into the receive buffers here, because h2 has parsed all
             // received bytes and holds no lock.
@@ -434,7 +454,7 @@ impl AsyncWrite for ClientStream {
 #[cfg(test)]
 mod tests {
     use meridian_tls::ListenerAudience;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::io::AsyncWriteExt as _;
 
     use super::*;
 

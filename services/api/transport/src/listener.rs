@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::stream::{Stream, StreamExt as _};
 use h2::{Ping, PingPong};
 use meridian_tls::ServerTls;
@@ -15,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower::Service;
 
-use crate::connections::{Connection, NewConnection};
+use crate::connections::{ClientStream, Connection, NewConnection};
 use crate::exchange::serve_request;
 use crate::kafka_detector::KafkaClientDetector;
 
@@ -50,12 +51,16 @@ pub struct HttpLimits {
     pub max_connection_age: Duration,
 }
 
+/// Serves an HTTP/1.1 connection with a service, and closes it gracefully once the token is cancelled.
+pub type Http1Server<S> = fn(ClientStream, S, CancellationToken) -> BoxFuture<'static, ()>;
+
 /// Serves connections until `shutdown` is cancelled, then waits for open requests to finish. `kafka_port` is logged as
 /// a hint when a Kafka client connects here.
 pub async fn serve<S>(
     incoming: impl Stream<Item = io::Result<NewConnection>>,
     tls: ServerTls,
     service: S,
+    serve_http1: Http1Server<S>,
     limits: HttpLimits,
     kafka_port: Option<u16>,
     shutdown: CancellationToken,
@@ -76,7 +81,7 @@ pub async fn serve<S>(
                 accepted = incoming.next() => match accepted {
                     Some(Ok(new_connection)) => {
                         let (tls, service, shutdown) = (tls.clone(), service.clone(), shutdown.clone());
-                        connections.spawn(serve_connection(new_connection, tls, service, limits, kafka_detector.clone(), shutdown));
+                        connections.spawn(serve_connection(new_connection, tls, service, serve_http1, limits, kafka_detector.clone(), shutdown));
                     }
                     Some(Err(error)) => tracing::debug!(%error, "failed to accept a connection"),
                     None => break,
@@ -91,6 +96,7 @@ async fn serve_connection<S>(
     new_connection: NewConnection,
     tls: ServerTls,
     service: S,
+    serve_http1: Http1Server<S>,
     limits: HttpLimits,
     kafka_detector: Arc<KafkaClientDetector>,
     shutdown: CancellationToken,
@@ -103,8 +109,20 @@ async fn serve_connection<S>(
         stream = new_connection.negotiate_tls(&tls) => stream,
         () = shutdown.cancelled() => return,
     };
-    let Some(stream) = stream else { return };
+    let Some(mut stream) = stream else { return };
     let connection = stream.connection().clone();
+    let stop_accepting_calls = shutdown.child_token();
+    let max_age_enforcer = enforce_max_age(&connection, limits.max_connection_age, &stop_accepting_calls);
+    let detection = tokio::time::timeout(HTTP2_PREFACE_TIMEOUT, stream.detect_http1());
+    let Some(Ok(Ok(is_http1))) = shutdown.run_until_cancelled(detection).await else {
+        return tracing::debug!("a client sent no request");
+    };
+    if is_http1 {
+        tokio::select! {
+            () = serve_http1(stream, service, stop_accepting_calls.clone()) => return,
+            never = max_age_enforcer => match never {},
+        }
+    }
     let mut h2_builder = h2::server::Builder::new();
     h2_builder
         .initial_window_size(limits.flow_control_window_bytes / 2)
@@ -128,9 +146,7 @@ async fn serve_connection<S>(
         }
     };
     let Some(pings) = h2_connection.ping_pong() else { return };
-    let stop_accepting_calls = shutdown.child_token();
     let unresponsive_watch = wait_until_unresponsive(pings, &connection);
-    let max_age_enforcer = enforce_max_age(&connection, limits.max_connection_age, &stop_accepting_calls);
     tokio::pin!(unresponsive_watch, max_age_enforcer);
     let mut idle_check_timer = tokio::time::interval(IDLE_CONNECTION_TIMEOUT);
     // `was_used` starts as true, because the first idle check fires immediately and must not close the new connection.

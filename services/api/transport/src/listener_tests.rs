@@ -89,8 +89,15 @@ impl ListenerFixture {
         let address = listener.local_addr().unwrap();
         let shutdown = CancellationToken::new();
         let incoming = accept(listener, "client", ConnectionSlots::new(10), Default::default());
-        let server =
-            tokio::spawn(serve(incoming, tls, FnService(handler), HTTP_LIMITS, None, shutdown.clone()));
+        let server = tokio::spawn(serve(
+            incoming,
+            tls,
+            FnService(handler),
+            |_, _, _| unreachable!(),
+            HTTP_LIMITS,
+            None,
+            shutdown.clone(),
+        ));
         // A connection that sends nothing must not block others.
         let _idle_client = TcpStream::connect(address).await.unwrap();
         let stream = connect(TcpStream::connect(address).await.unwrap()).await;
@@ -413,7 +420,15 @@ async fn incomplete_preface_times_out() {
         ServerTls::disabled(ListenerAudience::Clients),
         FnService(|_: Request<Body>| async { empty_response() }),
     );
-    tokio::spawn(serve(incoming, tls, service, HTTP_LIMITS, None, CancellationToken::new()));
+    tokio::spawn(serve(
+        incoming,
+        tls,
+        service,
+        |_, _, _| unreachable!(),
+        HTTP_LIMITS,
+        None,
+        CancellationToken::new(),
+    ));
     client.write_all(b"PRI ").await.unwrap();
     // Wait until the server has sent its SETTINGS frame and read the partial preface.
     client.readable().await.unwrap();

@@ -43,7 +43,7 @@ pub enum ListenerAudience {
     /// The other nodes of the cluster, which must each present a certificate. Contains this node's name, which the
     /// listener's own certificate must have.
     Nodes(NodeName),
-    /// Clients of the health and metrics endpoints. They may use HTTP/1.1 as well as HTTP/2, and need no certificate.
+    /// Clients of the health and metrics endpoints. They need no certificate.
     Operators,
 }
 
@@ -71,7 +71,7 @@ impl ListenerAudience {
 
     fn alpn_protocols(self) -> Vec<Vec<u8>> {
         let mut protocols = vec![b"h2".to_vec()];
-        if self == Self::Operators {
+        if matches!(self, Self::Clients | Self::Operators) {
             protocols.push(b"http/1.1".to_vec());
         }
         protocols

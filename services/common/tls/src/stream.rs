@@ -75,7 +75,7 @@ impl<IO> MaybeTlsStream<IO> {
     }
 
     /// Whether ALPN negotiated HTTP/2.
-    pub(crate) fn is_http2(&self) -> bool {
+    pub fn is_http2(&self) -> bool {
         match &self.io {
             PlainOrTls::Plain(_) => false,
             PlainOrTls::Tls(io, ..) => io.get_ref().1.alpn_protocol() == Some(b"h2"),

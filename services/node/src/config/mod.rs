@@ -234,7 +234,7 @@ pub struct NodeEntry {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct ListenSection {
-    /// Listen address for gRPC clients.
+    /// Listen address for gRPC and HTTP clients.
     pub client: SocketAddr,
     /// Listen address for other nodes.
     pub peer: SocketAddr,

@@ -22,6 +22,7 @@ use meridian_groups::home_failover::run_home_follower;
 use meridian_groups::manager::GroupManager;
 use meridian_groups::queue::resume::run_queue_resumer;
 use meridian_groups::tenant_move::run_tenant_mover;
+use meridian_http::{ClientService, serve_http1};
 use meridian_metering::billing::gauges::run_billing_gauge_updates;
 use meridian_metering::billing::state::BillingManager;
 use meridian_metering::quota_task::run_quota_sync;
@@ -36,7 +37,6 @@ use meridian_transport::connections::ConnectionSlots;
 use meridian_transport::listener::{HttpLimits, serve as serve_clients};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
-use tower::Layer as _;
 
 use super::error::ServeError;
 use super::listeners::{ClientListeners, accept_connections, wait_for_listener_failure};
@@ -219,9 +219,16 @@ impl ClientServers {
             accept_connections(listeners.grpc_listeners, "client", &connection_slots, &node.metrics);
         let grpc_web = GrpcWebHandler::new(gateway, routes.clone());
         let (services, kafka_port) =
-            (gateway.metering().layer(routes), node.config.listen.kafka.map(|address| address.port()));
-        let serve_future =
-            serve_clients(incoming, tls, services, http_limits, kafka_port, shutdown_token.clone());
+            (ClientService::new(gateway, routes), node.config.listen.kafka.map(|address| address.port()));
+        let serve_future = serve_clients(
+            incoming,
+            tls,
+            services,
+            serve_http1,
+            http_limits,
+            kafka_port,
+            shutdown_token.clone(),
+        );
         let grpc_task = tokio::spawn(async {
             serve_future.await;
             Ok(())

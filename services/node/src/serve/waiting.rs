@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use meridian_http::{rejection_response, serve_http1};
 use meridian_tls::ServerTls;
 use meridian_transport::connections::ConnectionSlots;
 use meridian_transport::listener::{HttpLimits, serve};
@@ -18,7 +19,6 @@ use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 use tonic::body::Body;
 
 use super::listeners::{ClientSocket, accept_connections};
@@ -78,7 +78,8 @@ impl JoinWaitReason {
                 };
                 let service = NotReadyService { node: config.node.id, reason: self.clone() };
                 let kafka_port = config.listen.kafka.map(|address| address.port());
-                serve(incoming, tls, service, http_limits, kafka_port, CancellationToken::new()).await;
+                serve(incoming, tls, service, serve_http1, http_limits, kafka_port, CancellationToken::new())
+                    .await;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot start the temporary server that tells clients that this node is still starting")
@@ -88,7 +89,7 @@ impl JoinWaitReason {
     }
 }
 
-/// A gRPC service that fails every call with NOT_READY.
+/// A service that fails every gRPC call and HTTP request with NOT_READY.
 #[derive(Clone)]
 struct NotReadyService {
     node: NodeId,
@@ -104,9 +105,9 @@ impl tower::Service<http::Request<Body>> for NotReadyService {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, _: http::Request<Body>) -> Self::Future {
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let reason = self.reason.get().unwrap_or_else(|| "it is starting".to_owned());
         let error = ApiError::new(Reason::NotReady, format!("node {} is not ready: {reason}", self.node));
-        ready(Ok(Status::from(error.retry_after(Duration::from_millis(500))).into_http()))
+        ready(Ok(rejection_response(&request, error.retry_after(Duration::from_millis(500)))))
     }
 }

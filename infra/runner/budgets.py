@@ -81,6 +81,7 @@ BUDGETS = {
     "kafka-clients:drill": Budget(cpu=600, elapsed=540),
     "demo": Budget(cpu=30, elapsed=45),
     "browser:short": Budget(cpu=95, elapsed=160),
+    "http-clients": Budget(cpu=45, elapsed=60),
     "examples": Budget(cpu=50, elapsed=105),
     "conformance:short": Budget(cpu=150, elapsed=130),
     "conformance:nginx": Budget(cpu=180, elapsed=180),

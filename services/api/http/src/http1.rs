@@ -1,7 +1,6 @@
 //! Serves an HTTP/1.1 connection of the client listener.
 
 use std::convert::Infallible;
-use std::pin::Pin;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
@@ -64,7 +63,7 @@ where
                 _ = timeout_rx.changed() => {}
                 () = stop.cancelled(), if !is_closing => {
                     is_closing = true;
-                    Pin::new(&mut server).graceful_shutdown();
+                    std::pin::Pin::new(&mut server).graceful_shutdown();
                 }
                 () = sleep(client_timeout.unwrap_or_default()), if client_timeout.is_some() => break,
             }

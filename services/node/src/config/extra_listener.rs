@@ -19,7 +19,7 @@ pub struct ExtraListener {
     /// Name of the listener: up to 32 lowercase letters, digits and hyphens. Use the same name on all nodes.
     #[schemars(example = &"external")]
     pub name: String,
-    /// Listen address for gRPC clients. Requires `advertise_client`.
+    /// Listen address for gRPC and HTTP clients. Requires `advertise_client`.
     #[schemars(example = "0.0.0.0:7402")]
     pub client: Option<SocketAddr>,
     /// Address at which gRPC clients reach this listener, as `http://host:port` or `https://host:port`.

@@ -342,3 +342,25 @@ async fn certificate_identifies_caller_of_the_schema_registry() {
         assert_eq!(&status_line, expected);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificate_identifies_http_publisher_unless_it_is_a_web_page() {
+    use crate::http_publish::{EVENT, exchange, request};
+
+    let certificates = TestCertificates::new();
+    let node = TestNode::start_with(|config| certificates.configure(config)).await;
+    owner_admin(&node).create_stream("orders", stream_settings(1)).await.unwrap();
+    create_service_account(&owner_admin(&node), "billing", &[("publisher", "default/orders")]).await;
+    let subject = CertificateSubject::Service("billing".into());
+    let certificate = certificates.authority.issue(&subject, ValidityPeriod::from_now_for(HOUR)).unwrap();
+    for (certificate, headers, expected) in [
+        (Some(&certificate), "", 200),
+        (None, "", 401),
+        (Some(&certificate), "origin: https://other.example\r\n", 403),
+    ] {
+        let tcp = TcpStream::connect(node.config.listen.client).await.unwrap();
+        let tls = certificates.client_tls(certificate).for_http1();
+        let mut stream = tls.connect(tcp, &ServerIdentity::Host("127.0.0.1".to_owned())).await.unwrap();
+        assert_eq!(exchange(&mut stream, &request("", headers, EVENT)).await.status, expected);
+    }
+}

@@ -40,7 +40,7 @@ fn register_request(subject: &str, format: SchemaFormat, text: &str) -> v1::Regi
 }
 
 /// Creates the stream `orders` with two partitions, and registers schema 1 for its values.
-async fn create_orders(node: &TestNode) {
+pub async fn create_orders(node: &TestNode) {
     node.create_stream("orders", 2).await;
     let request = register_request("orders-value", SchemaFormat::Json, ORDER_SCHEMA);
     assert_eq!(schemas(node).register_schema(request).await.unwrap().into_inner().version.unwrap().id, 1);
@@ -55,7 +55,7 @@ fn contract_request(report_only: bool) -> v1::PutStreamContractRequest {
     v1::PutStreamContractRequest { stream: Some(stream_ref("orders")), contract: Some(contract) }
 }
 
-async fn enforce(node: &TestNode, report_only: bool) {
+pub async fn enforce(node: &TestNode, report_only: bool) {
     schemas(node).put_stream_contract(contract_request(report_only)).await.unwrap();
 }
 
@@ -63,7 +63,7 @@ async fn publish(node: &TestNode, batch: Bytes) -> Result<v1::PublishedBatch, Ap
     node.publish_batch(batch_request("orders", 0, batch)).await
 }
 
-async fn list_clients(node: &TestNode) -> v1::ListStreamClientsResponse {
+pub async fn list_clients(node: &TestNode) -> v1::ListStreamClientsResponse {
     let request = v1::ListStreamClientsRequest { stream: Some(stream_ref("orders")) };
     schemas(node).list_stream_clients(request).await.unwrap().into_inner()
 }

@@ -31,6 +31,7 @@ mod home_conversion_kafka;
 mod home_offsets;
 mod home_outages;
 mod homes;
+mod http_publish;
 mod kafka;
 mod kafka_client;
 mod kafka_groups;

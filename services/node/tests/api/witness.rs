@@ -43,6 +43,7 @@ async fn witness_keeps_catalog_available_without_first_region() {
         error.message().contains("it is a witness") && api_error(error).reason == Reason::NotReady
     })
     .await;
+    crate::http_publish::post(&witness, "", "{}").await.assert_error(503, "NOT_READY", false);
     let topology = eu.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
     assert_eq!((topology.regions.len(), topology.nodes.len()), (2, 2));
     assert_eq!(topology.witnesses.iter().map(|node| node.region.as_str()).collect::<Vec<_>>(), ["tiebreak"]);

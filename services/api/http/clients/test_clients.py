@@ -58,6 +58,9 @@ class ClientTests(unittest.TestCase):
     def test_openapi_document_is_valid(self):
         openapi_spec_validator.OpenAPIV31SpecValidator(OPENAPI).validate()
 
+    def test_head_response_has_no_body(self):
+        self.assertIn("HTTP/2 405", run("curl", "-sS", "--http2", "--head", f"{NODE}/v1/streams/orders/events"))
+
     def test_commands_of_the_manual(self):
         page = Path("docs/develop/http.md").read_text()
         output = run("bash", "-euc", "".join(re.findall(r"```sh\n(.*?)```", page, re.S)))

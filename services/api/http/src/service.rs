@@ -58,6 +58,7 @@ impl Service<Request<Body>> for ClientService {
         if is_grpc(&request) {
             return self.grpc.call(request);
         }
+        let is_head = request.method() == Method::HEAD;
         // The body bypasses the limit layer, which would parse it as gRPC.
         let (mut body, api) = (std::mem::take(request.body_mut()), self.http.clone());
         request.headers_mut().remove("grpc-timeout");
@@ -68,10 +69,11 @@ impl Service<Request<Body>> for ClientService {
         let response = self.http.gateway.metering().layer(handler).call(request);
         Box::pin(async move {
             let Ok(response) = response.await;
-            Ok(match check_grpc_status(response.headers()) {
+            let response = match check_grpc_status(response.headers()) {
                 Ok(()) => response,
                 Err(rejection) => error_response(&rejection.into()).map(Body::new),
-            })
+            };
+            Ok(if is_head { response.map(|_| Body::empty()) } else { response })
         })
     }
 }

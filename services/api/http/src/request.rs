@@ -38,9 +38,7 @@ pub(crate) struct PublishHead {
 impl PublishHead {
     pub fn parse(head: &Parts) -> Result<Self, HttpError> {
         let headers = &head.headers;
-        // Browsers send `Origin` with every POST. This listener serves no pages, so even a matching origin is foreign:
-        // it results from DNS rebinding.
-        if headers.contains_key("origin") || headers.contains_key("sec-fetch-site") {
+        if is_from_web_page(headers) {
             let message = "web pages cannot publish; send the request from a server, without the headers Origin and Sec-Fetch-Site";
             return Err(ApiError::new(Reason::PermissionDenied, message).into());
         }
@@ -94,6 +92,12 @@ impl PublishHead {
         };
         Ok(v1::PublishRequest { events, ..self.request })
     }
+}
+
+/// Browsers send `Origin` with every POST. This listener serves no pages, so even a matching origin is foreign: it
+/// results from DNS rebinding.
+pub(crate) fn is_from_web_page(headers: &HeaderMap) -> bool {
+    headers.contains_key("origin") || headers.contains_key("sec-fetch-site")
 }
 
 fn decode_events(

@@ -25,7 +25,7 @@ use tonic::{Code, Status};
 use tower::{Layer as _, Service};
 
 use crate::error::HttpError;
-use crate::request::{MAX_BODY_BYTES, OPENAPI_PATH, PublishHead};
+use crate::request::{MAX_BODY_BYTES, OPENAPI_PATH, PublishHead, is_from_web_page};
 use crate::response::{error_response, json_response, results_response};
 
 /// Time allowed to receive a body. As in gRPC, one second is added for each MiB.
@@ -87,14 +87,16 @@ pub fn rejection_response(request: &Request<Body>, error: ApiError) -> Response<
     }
 }
 
-/// The content type also keeps web pages away from the gRPC services: they cannot set it without a CORS preflight.
+/// Released nodes accepted gRPC calls with any content type, so it is required only of web pages, which cannot set it
+/// without a CORS preflight.
 fn is_grpc(request: &Request<Body>) -> bool {
+    let (headers, path) = (request.headers(), request.uri().path());
+    let has_grpc_type =
+        headers.get(CONTENT_TYPE).is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"));
+    let has_grpc_path = path.starts_with("/meridian.") || path.starts_with("/grpc.");
     request.version() == Version::HTTP_2
-        && request
-            .headers()
-            .get(CONTENT_TYPE)
-            .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc"))
-        && !request.uri().path().starts_with("/v1/")
+        && !path.starts_with("/v1/")
+        && (has_grpc_type || (has_grpc_path && !is_from_web_page(headers)))
 }
 
 struct HttpApi {

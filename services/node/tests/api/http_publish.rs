@@ -180,7 +180,7 @@ async fn oversized_slow_and_refused_requests_store_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn simple_request_of_a_web_page_does_not_reach_grpc() {
+async fn only_web_pages_need_the_grpc_content_type() {
     let node = TestNode::start().await;
     node.create_stream("orders", 1).await;
     let (mut client, connection) = h2::client::handshake(connect(&node).await).await.unwrap();
@@ -192,6 +192,13 @@ async fn simple_request_of_a_web_page_does_not_reach_grpc() {
     let _ = body.send_data(meridian_wire::encode_grpc_frame(&message), true);
     assert_eq!(response.await.unwrap().status(), 403);
     assert_eq!(node.end_offset("orders", 0).await, 0);
+
+    let head = http::Request::post("http://node/meridian.v1.EventService/Publish");
+    let mut client = client.ready().await.unwrap();
+    let (response, mut body) = client.send_request(head.body(()).unwrap(), false).unwrap();
+    body.send_data(meridian_wire::encode_grpc_frame(&message), true).unwrap();
+    assert_eq!(response.await.unwrap().status(), 200);
+    assert_eq!(node.end_offset("orders", 0).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -22,6 +22,7 @@ const CRATE_LOG_TARGETS: &[&str] = &[
     "meridian_files",
     "meridian_gateway",
     "meridian_groups",
+    "meridian_http",
     "meridian_invoice",
     "meridian_kafka",
     "meridian_ledger",

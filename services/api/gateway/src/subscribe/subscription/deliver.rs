@@ -39,11 +39,10 @@ use meridian_transport::response_stream::ResponseStream;
 const MAX_PREFETCHED_LANES: usize = 16;
 /// The gap reason for events that are no longer retained.
 const GAP_REASON_NOT_RETAINED: &str = "no reachable node has these events any more, because of retention, trimming, a full disk or a long outage";
-/// The gap reason for events of a transaction whose outcome is unknown, and for lost events.
+/// The gap reason for events of a transaction whose outcome is unknown.
 const GAP_REASON_UNKNOWN_TRANSACTION: &str = "this region does not know whether the transaction of these events was committed. Either the transaction \
  was skipped while its origin was unreachable, or its end marker was lost. If the transaction turns out \
- to be committed, these offsets can be read again. Events that were lost with their shard or region also \
- leave this gap";
+ to be committed, these offsets can be read again";
 /// The gap reason for a latest-by-key reader that may have missed tombstones.
 const GAP_REASON_PURGED_TOMBSTONES: &str = "log compaction may have removed tombstones that this reader has not received, so its table may \
  contain deleted keys. Read from the start into an empty table. To allow longer pauses, raise delete.retention.ms";

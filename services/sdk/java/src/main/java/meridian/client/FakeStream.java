@@ -3,6 +3,7 @@ package meridian.client;
 import io.grpc.Status.Code;
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
@@ -47,6 +48,8 @@ final class FakeStream {
   private final Map<Lane, Long> starts = new HashMap<>();
   private final Map<Lane, Long> ends = new HashMap<>();
   private final Map<String, Group> groups = new HashMap<>();
+  /** An abandoned heartbeat can arrive after its member has left. It must not rejoin, because sessions never expire here. */
+  private final Set<String> departedMembers = new HashSet<>();
   private final Map<String, FakeQueue> queues = new HashMap<>();
 
   FakeStream(Stream.Builder info) {
@@ -127,7 +130,8 @@ final class FakeStream {
     int partitions = info.getSettings().getPartitions();
     HeartbeatResponse.Builder response = HeartbeatResponse.newBuilder().setStreamId(info.getId()).setStreamPartitions(partitions)
         .setAssignmentUnits(partitions);
-    if (request.getLeaves()) {
+    if (request.getLeaves() || departedMembers.contains(request.getMember())) {
+      departedMembers.add(request.getMember());
       group.members().remove(member);
     } else if (group.members().iterator().next().equals(member)) {
       IntStream.range(0, partitions).forEach(number -> response.addPartitions(AssignedPartition.newBuilder().setPartition(number)

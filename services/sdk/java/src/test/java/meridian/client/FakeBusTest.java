@@ -37,6 +37,17 @@ class FakeBusTest {
   }
 
   @Test
+  void heartbeatThatArrivesAfterALeaveDoesNotRejoin() {
+    try (FakeBus bus = new FakeBus().withStream("orders", 1); Client client = bus.client()) {
+      FakeStream stream = bus.stream(client.cluster.stream("orders"));
+      HeartbeatRequest late = HeartbeatRequest.newBuilder().setGroup("g").setMember("first").build();
+      stream.heartbeat(late.toBuilder().setLeaves(true).build());
+      stream.heartbeat(late);
+      assertEquals(1, stream.heartbeat(late.toBuilder().setMember("second").build()).getPartitionsCount());
+    }
+  }
+
+  @Test
   void commitEventFailsAfterThePartitionWasLost() throws InterruptedException {
     try (FakeBus bus = new FakeBus().withStream("orders", 1); Client client = bus.client()) {
       client.publisher("orders").build().send(Event.of("a")).join();

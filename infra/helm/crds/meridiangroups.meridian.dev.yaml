@@ -58,6 +58,10 @@ spec:
               deletionProtection:
                 description: Whether the cluster refuses to delete the group and its stream.
                 type: boolean
+              filter:
+                description: CEL expression that selects the events to deliver. Unchanged if omitted; `""` removes it.
+                nullable: true
+                type: string
               majorityLease:
                 description: Whether a global group stops in a region without a majority.
                 type: boolean

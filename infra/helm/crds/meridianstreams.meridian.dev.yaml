@@ -138,6 +138,10 @@ spec:
                       a home, so that a failover is never undone.
                     type: string
                 type: object
+              idempotencyWindow:
+                description: How long idempotency keys are remembered, from `1s` to `24h` (the default). Unchanged if omitted.
+                nullable: true
+                type: string
               labels:
                 additionalProperties:
                   type: string

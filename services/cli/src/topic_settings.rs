@@ -1,4 +1,5 @@
-//! The options of `stream create` and `stream update` that correspond to Kafka topic settings.
+//! The options of `stream create` and `stream update` that are stored as labels. Most correspond to Kafka topic
+//! settings.
 
 use clap::Args;
 use meridian_sdk::v1::StreamSettings;
@@ -6,11 +7,12 @@ use meridian_terminal::human;
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::parse_duration;
 use meridian_types::settings::{
-    CleanupPolicy, CompactionPolicy, DeleteRetention, Labels, LocalRetention, LocalRetentionBytes,
-    LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCleanableDirtyRatio, MinCompactionLag, Setting,
+    CleanupPolicy, CompactionPolicy, DeleteRetention, IdempotencyWindow, Labels, LocalRetention,
+    LocalRetentionBytes, LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCleanableDirtyRatio,
+    MinCompactionLag, Setting,
 };
 
-/// Options for a stream's event size limit, cleanup policy, log compaction and tiering.
+/// Options for a stream's event size limit, cleanup policy, log compaction, tiering and idempotency window.
 #[derive(Debug, Args)]
 pub struct KafkaTopicArgs {
     /// Maximum size of an event, such as 5MiB. Default: 1MiB; at most 8MiB. For Kafka producers, this also limits the
@@ -44,6 +46,9 @@ pub struct KafkaTopicArgs {
     /// Turn on tiered storage, and keep only this much of each lane on the disks, such as 10GiB or `all`.
     #[arg(long, value_name = "SIZE", value_parser = parse_local_retention_bytes)]
     local_retention_bytes: Option<LocalRetentionBytes>,
+    /// How long the stream remembers an idempotency key, from 1s to 24h. Default: 24h.
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_setting::<IdempotencyWindow>)]
+    idempotency_window: Option<IdempotencyWindow>,
 }
 
 impl KafkaTopicArgs {
@@ -64,6 +69,7 @@ impl KafkaTopicArgs {
         store(self.min_cleanable_dirty_ratio, labels);
         store(self.local_retention, labels);
         store(self.local_retention_bytes, labels);
+        store(self.idempotency_window, labels);
     }
 }
 
@@ -104,6 +110,13 @@ mod tests {
     fn parses_compaction_lags() {
         let parse = |text| parse_duration_setting::<MaxCompactionLag>(text).ok().map(|lag| lag.0);
         assert_eq!(["2s", "forever", "0s", "-1"].map(parse), [Some(2000), Some(u64::MAX / 2), None, None]);
+    }
+
+    #[test]
+    fn parses_idempotency_windows() {
+        let parse =
+            |text| parse_duration_setting::<IdempotencyWindow>(text).ok().map(|window| window.0.as_secs());
+        assert_eq!(["1s", "1d", "25h", "forever"].map(parse), [Some(1), Some(86_400), None, None]);
     }
 
     #[test]

@@ -50,7 +50,16 @@ impl BackupApi {
     ) -> Result<v1::GetGroupStateResponse, ApiError> {
         let ResolvedGroup { id, .. } = self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let region = self.0.groups().region_or_local(&request.region)?;
-        Box::pin(export_group(self.0.groups(), &id, &region, request.page.unwrap_or_default())).await
+        let page = request.page.unwrap_or_default();
+        let response = Box::pin(export_group(self.0.groups(), &id, &region, page)).await?;
+        let settings = response.state.as_ref().and_then(|state| state.settings.as_ref());
+        if !request.supports_filter && settings.is_some_and(|group| !group.filter.is_empty()) {
+            return Err(invalid_argument(format!(
+                "cannot back up group {}: it has a filter, which this client would omit; use release 0.4.0 or later",
+                id.name
+            )));
+        }
+        Ok(response)
     }
 
     async fn hold_horizon(

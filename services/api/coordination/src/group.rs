@@ -13,6 +13,7 @@ use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, RegionId, Timestamp};
 
 use super::colocation::PartitionColocation;
+use super::group_filter::GroupFilter;
 use super::kafka::stored::PROXY_MEMBER_INSTANCE_ID;
 use super::queue_settings::QueueSettings;
 use super::subscription::OriginFilter;
@@ -222,6 +223,7 @@ pub struct Group {
     pub deletion_protection: bool,
     /// Whether a region needs a majority's lease to serve this global group.
     pub majority_lease: bool,
+    pub filter: GroupFilter,
     pub created_at: Timestamp,
     /// Start position for lanes without a commit.
     pub start_cursor: Cursor,
@@ -262,6 +264,7 @@ impl Group {
             transaction_leader_epoch: 0,
             deletion_protection: false,
             majority_lease: false,
+            filter: GroupFilter::default(),
             is_global,
             created_at,
             start_cursor,

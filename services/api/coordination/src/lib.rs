@@ -15,6 +15,7 @@ pub mod departed;
 pub mod domain_terms;
 pub mod export;
 pub mod group;
+pub mod group_filter;
 pub mod kafka;
 mod position_history;
 pub mod queue;

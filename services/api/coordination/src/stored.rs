@@ -24,6 +24,7 @@ use meridian_wire::{Message as _, v1};
 
 use super::colocation::PartitionColocation;
 use super::group::{Group, Member, PartitionOwnership, PartitionPositions};
+use super::group_filter::GroupFilter;
 use super::queue_settings::QueueSettings;
 use super::subscription::OriginFilter;
 
@@ -174,6 +175,7 @@ impl Group {
             deleted: false,
             deletion_protection: self.deletion_protection,
             majority_lease: self.majority_lease,
+            filter: self.filter.stored().to_owned(),
             scope: group_scope_to_wire(self.is_global).into(),
             created_ms: self.created_at.0,
             start: self.start_cursor.to_bytes().into(),
@@ -225,6 +227,7 @@ impl Group {
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
         group.majority_lease = stored.majority_lease;
+        group.filter = GroupFilter::from_stored(&stored.filter);
         group.home_term = stored.home_term;
         group.first_retained = Cursor::from_bytes(&stored.first_retained).ok();
         group.subscription =
@@ -305,6 +308,19 @@ mod tests {
         assert_eq!(Group::from_rows(&stored, &[], Instant::now()).unwrap().subscription, group.subscription);
         let field = v1::StoredGroup { subscription: stored.subscription, ..Default::default() };
         assert_eq!(meridian_wire::Message::encode_to_vec(&field), [114, 6, 10, 4, 8, 2, 16, 1]);
+    }
+
+    #[test]
+    fn filter_encoding_is_stable() {
+        let id = GroupId { tenant: TenantId(3), name: "billing".into(), stream: StreamId(9) };
+        let mut group = Group::new(2, false, Timestamp(40), Cursor::start(id.stream));
+        let unfiltered = group.encode_row(&id).value;
+        group.filter = GroupFilter::new("true", None);
+        group.reset_to(Cursor::start(id.stream));
+        let stored = decode_group(&group.encode_row(&id).value).unwrap();
+        assert_eq!(Group::from_rows(&stored, &[], Instant::now()).unwrap().filter.text(), Some("true"));
+        let extended = [&unfiltered[..], &[130, 1, 4], b"true"].concat();
+        assert_eq!(decode_group(&extended.into()).unwrap().filter, stored.filter);
     }
 
     #[test]

@@ -7,14 +7,15 @@ use meridian_types::{StreamId, TenantId};
 use meridian_wire::{Message as _, v1};
 
 use crate::commit_journal::{JOURNAL_KEY_PREFIX, journal_key_prefix};
-use crate::content_key::{ContentKey, client_metadata, key_id_of_note};
-use crate::stored::{GroupId, tenant_jobs_key_prefix, tenant_positions_key_prefix};
+use crate::content_key::{ContentKey, client_metadata, has_readable_content, key_id_of_note};
+use crate::stored::{GroupId, tenant_groups_key_prefix, tenant_jobs_key_prefix, tenant_positions_key_prefix};
 use crate::transactions::TRANSACTION_KEY_PREFIX;
 
 /// Returns the key prefixes of a tenant's rows that can hold users' content.
-pub fn content_row_prefixes(tenant: TenantId) -> [Vec<u8>; 4] {
+pub fn content_row_prefixes(tenant: TenantId) -> [Vec<u8>; 5] {
     let transactions = [&TRANSACTION_KEY_PREFIX[..], &tenant.0.to_be_bytes()[..]].concat();
     [
+        tenant_groups_key_prefix(tenant),
         tenant_positions_key_prefix(tenant),
         tenant_jobs_key_prefix(tenant),
         transactions,
@@ -62,9 +63,13 @@ fn visit_content(row: &StateRow, visit: ContentVisitor<'_>) -> Option<Vec<u8>> {
             .then(|| record.encode_to_vec());
     }
     let (_, id) = GroupId::parse_row_key(&row.key)?;
+    if row.key[..] == id.group_key()[..] {
+        let mut group = v1::StoredGroup::decode(value).ok()?;
+        return visit_note(id.stream, &mut group.filter, visit).then(|| group.encode_to_vec());
+    }
     if row.key.starts_with(&id.jobs_key_prefix()) {
         let mut page = v1::StoredJobs::decode(value).ok()?;
-        let is_readable = page.jobs.iter().any(|job| job.key.is_some() || !job.reason.is_empty());
+        let is_readable = has_readable_content(&page);
         return (is_readable && visit(id.stream, Content::Jobs(&mut page))).then(|| page.encode_to_vec());
     }
     if !row.key.starts_with(&id.positions_key_prefix()) {
@@ -79,7 +84,7 @@ fn visit_content(row: &StateRow, visit: ContentVisitor<'_>) -> Option<Vec<u8>> {
     has_changed.then(|| positions.encode_to_vec())
 }
 
-/// Whether a row has a readable error text, key hash or commit metadata of `stream`. Rows of earlier terms and deleted
+/// Whether a row has a readable error text, key hash, filter or commit metadata of `stream`. Rows of earlier terms and deleted
 /// groups count, because they are still stored.
 pub fn has_unencrypted_content(row: &StateRow, stream: StreamId) -> bool {
     visit_content(row, &mut |owner, _| owner == stream).is_some()
@@ -121,8 +126,9 @@ mod tests {
             let positions = vec![v1::TransactionPositions { lanes: lanes.clone(), ..Default::default() }];
             let mut part = v1::CommitPart::default();
             part.positions.insert(0, v1::PartitionCommit { lanes, ..Default::default() });
-            let [_, _, transaction_key, journal_key] = content_row_prefixes(id.tenant);
+            let [_, _, _, transaction_key, journal_key] = content_row_prefixes(id.tenant);
             for mut row in [
+                encode_row(id.group_key(), &v1::StoredGroup { filter: note.into(), ..Default::default() }),
                 encode_row(
                     id.positions_key_prefix(),
                     &v1::StoredPositions { lanes: vec![position], ..Default::default() },

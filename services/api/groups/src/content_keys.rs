@@ -17,6 +17,7 @@ use meridian_coordination::compaction::CompactionPlan;
 use meridian_coordination::content_key::{
     ContentKey, ContentKeyId, client_metadata, content_key_prefix, decrypt_note, key_id_of_note,
 };
+use meridian_coordination::group_filter::GroupFilter;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::unencrypted::{content_row_prefixes, has_unencrypted_content};
 use meridian_metadata::catalog::{Catalog, FeatureLevel, ShardSetMembership, StreamRow};
@@ -34,7 +35,7 @@ use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument, n
 use crate::lookup::{RowSource, wait_until_commits_applied};
 use crate::manager::GroupManager;
 use crate::routing::build_coordinator_request;
-use crate::runtime::coordinator::Coordinator;
+use crate::runtime::coordinator::{Coordinator, GroupCell};
 
 /// Timeout for copying a key to the stream's other regions, or fetching one from them.
 const REMOTE_KEY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -212,6 +213,53 @@ pub(crate) async fn encrypt_notes(
     Ok(())
 }
 
+/// Returns the filter of a loaded group, which is decrypted on first use. Fails if its key is unavailable.
+pub(crate) async fn decrypted_filter(
+    manager: &GroupManager,
+    id: &GroupId,
+    cell: &GroupCell,
+) -> Result<String, ApiError> {
+    let mut key: Option<ContentKey> = None;
+    loop {
+        let key_id = {
+            let mut state = cell.lock().ok_or_else(not_leader_error)?;
+            let Some(group) = &mut state.group else { return Ok(String::new()) };
+            if let Some(key) = &key {
+                group.filter.decrypt(key);
+            }
+            match group.filter.missing_key_id() {
+                None => return Ok(group.filter.to_wire()),
+                // The group was replaced during the lookup.
+                Some(_) if key.is_some() => return Err(not_leader_error()),
+                Some(key_id) => key_id,
+            }
+        };
+        key = Some(find_filter_key(manager, id, key_id).boxed().await?);
+    }
+}
+
+pub(crate) async fn find_filter_key(
+    manager: &GroupManager,
+    id: &GroupId,
+    key_id: ContentKeyId,
+) -> Result<ContentKey, ApiError> {
+    let stream = manager.catalog().state().stream(id.stream).cloned().ok_or_else(not_leader_error)?;
+    let fault = format!("cannot decrypt the filter of group or queue {} of stream {}", id.name, stream.name);
+    match find_key(manager, &stream, key_id).boxed().await? {
+        KeyLookup::Local(key) | KeyLookup::Remote(key) => Ok(key),
+        KeyLookup::Unreachable => {
+            let message = format!(
+                "{fault}: only an unreachable region can have its key; try again, or set the filter again"
+            );
+            Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY))
+        }
+        KeyLookup::Lost => Err(invalid_argument(format!(
+            "{fault}: its key was lost, or erased with a deleted stream; set the filter again with `meridian group \
+             update --filter` or `meridian queue update --filter`"
+        ))),
+    }
+}
+
 enum KeyLookup {
     Local(ContentKey),
     /// The key has not reached this region yet.
@@ -345,6 +393,8 @@ pub(crate) fn has_keys_of_group<'a>(
             let positions = v1::StoredPositions::decode(&row.value[..]).unwrap_or_default();
             key_ids.extend(positions.lanes.iter().filter_map(|position| key_id_of_note(&position.note)));
         }
+        let record = manager.read_group_record(id, source).await?;
+        key_ids.extend(record.and_then(|record| key_id_of_note(&record.stored_group.filter)));
         for key_id in key_ids {
             if matches!(
                 find_key(manager, &stream, key_id).boxed().await?,
@@ -406,7 +456,20 @@ impl ContentReader {
         Ok(())
     }
 
+    /// Replaces a stored filter with the text for a client.
+    pub async fn decrypt_filter(&mut self, stored: &mut String) -> Result<(), ApiError> {
+        let mut filter = GroupFilter::from_stored(stored);
+        if let Some(id) = filter.missing_key_id()
+            && let Some(key) = self.key(id).await?
+        {
+            filter.decrypt(&key);
+        }
+        *stored = filter.to_wire();
+        Ok(())
+    }
+
     pub async fn decrypt_group(mut self, group: &mut v1::Group) -> Result<(), ApiError> {
+        self.decrypt_filter(&mut group.filter).await?;
         for position in &mut group.committed {
             self.decrypt_note(&mut position.note).await?;
         }

@@ -7,6 +7,7 @@ mod colocation;
 mod commit;
 mod dry_run;
 mod failover;
+mod filter;
 pub(crate) mod handover;
 mod heartbeat;
 mod inherit;
@@ -24,8 +25,9 @@ use std::time::{Duration, Instant};
 use futures::future::BoxFuture;
 use meridian_coordination::domain_terms::first_group_term;
 use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
+use meridian_coordination::group_filter::GroupFilter;
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue_settings::{QueueSettings, resolve_queue_settings, saturating_millis};
+use meridian_coordination::queue_settings::saturating_millis;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::subscription::{OriginFilter, Reader, changed_subscription};
 use meridian_gateway::gateway::dry_run::DryRun;
@@ -69,6 +71,8 @@ struct GroupRequestContext<'a> {
     start_cursor: Cursor,
     /// See [`Group::first_retained`]. Set only if this request creates or resets a consumer group.
     first_retained: Option<Cursor>,
+    /// The filter that this request sets, or gives to a group that it creates.
+    requested_filter: Option<GroupFilter>,
     stream_name: StreamName,
     partition_count: u32,
     previous_partition_counts: Vec<u32>,
@@ -196,8 +200,10 @@ impl GroupManager {
         let is_known_member = matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.generation > 0);
         let is_leaving =
             matches!(&request.ask, Some(Ask::Heartbeat(heartbeat_request)) if heartbeat_request.leaves);
-        let is_read_only =
-            matches!(request.ask, Some(Ask::Get(_) | Ask::QueuedEvent(_) | Ask::ConfirmActive(_)));
+        let is_read_only = matches!(
+            request.ask,
+            Some(Ask::Get(_) | Ask::QueuedEvent(_) | Ask::ScheduledEvents(_) | Ask::ConfirmActive(_))
+        );
         let is_move = matches!(request.ask, Some(Ask::HandOver(_) | Ask::MoveGroup(_)));
         if coordinator.row_writer.is_backlogged() && !is_known_member && !is_read_only {
             return Err(commit_error_to_api(CommitError::TimedOut));
@@ -246,6 +252,7 @@ impl GroupManager {
             id,
             start_cursor,
             first_retained: None,
+            requested_filter: None,
             stream_name,
             partition_count,
             previous_partition_counts,
@@ -264,6 +271,7 @@ impl GroupManager {
         let operation = request.ask.ok_or_else(|| {
             ApiError::new(Reason::InvalidArgument, "the request does not specify an operation")
         })?;
+        call.requested_filter = filter::filter_to_store(&call, &operation).await?;
         Box::pin(call.inherit_from_deleted_stream(&operation)).await?;
         if !matches!(operation, Ask::Reset(_) | Ask::Delete(_)) {
             undo_excluded_commits(&call).await?;
@@ -279,6 +287,7 @@ impl GroupManager {
             }
             _ => {}
         }
+        filter::decrypt_filter_for(&call, &operation).await?;
         if needs_majority_lease(&operation) {
             check_majority_lease(self, &call.id, &call.group_cell)?;
         }
@@ -331,6 +340,9 @@ impl GroupManager {
             Ask::QueuedEvent(event) => {
                 Box::pin(call.queue_handle()?.look_up_event(&event)).await.map(Answer::QueuedEvent)
             }
+            Ask::ScheduledEvents(list) => Box::pin(call.queue_handle()?.list_scheduled_events(list.limit))
+                .await
+                .map(Answer::ScheduledEvents),
             Ask::Redrive(redrive) => {
                 Box::pin(call.queue_handle_for_jobs().await?.redrive(&redrive)).await.map(Answer::Redriven)
             }
@@ -544,6 +556,7 @@ impl GroupRequestContext<'_> {
         if !group_existed {
             self.record_home_term(group);
             group.first_retained.clone_from(&self.first_retained);
+            group.filter = self.requested_filter.clone().unwrap_or_default();
         }
         check_scope_matches(&self.id, group.is_global, scope, reason)?;
         Ok((group, group_existed))
@@ -555,7 +568,9 @@ impl GroupRequestContext<'_> {
             if let Some(region) = self.remote_active_region_name(&state) {
                 return Err(active_in_other_region_error(&region));
             }
-            let (_, existed) = self.get_or_create_group(&mut state, request.scope(), Reason::GroupExists)?;
+            let (group, existed) =
+                self.get_or_create_group(&mut state, request.scope(), Reason::GroupExists)?;
+            filter::check_filter_matches(&self.id, &group.filter, &request.filter, Reason::GroupExists)?;
             if !existed {
                 self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
@@ -618,6 +633,7 @@ impl GroupRequestContext<'_> {
             committed: commit::committed_positions(&stored),
             deletion_protection: stored.deletion_protection,
             majority_lease: stored.majority_lease,
+            filter: stored.filter.stored().to_owned(),
             subscribed_origins: lag_origins(&self.manager.catalog().state(), &stored).to_wire(),
             ..group
         };
@@ -663,57 +679,6 @@ impl GroupRequestContext<'_> {
         Ok(handle)
     }
 
-    /// Creates a work queue or updates its settings. If `requested_settings` is `None`, an existing queue keeps its
-    /// settings.
-    async fn put_queue(
-        &self,
-        requested_settings: Option<v1::QueueSettings>,
-    ) -> Result<v1::PutQueueResponse, ApiError> {
-        let has_requested_settings = requested_settings.is_some();
-        let settings =
-            resolve_queue_settings(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name)
-                .map_err(invalid_argument)?;
-        let is_new_group = self.state()?.group.is_none();
-        let group_start = if is_new_group {
-            Box::pin(self.manager.advance_to_retained_events(&self.start_cursor)).await?
-        } else {
-            self.start_cursor.clone()
-        };
-        let (existed, ticket) = {
-            let mut state_guard = self.state()?;
-            let state = &mut *state_guard;
-            if let Some(region) = self.remote_active_region_name(state) {
-                return Err(active_in_other_region_error(&region));
-            }
-            if state.group.is_some() && state.queue_state.is_none() {
-                return Err(not_a_queue_error(&self.id));
-            }
-            if let Some(queue_state) = state.queue_state.as_ref().filter(|_| !has_requested_settings) {
-                let settings = Some(queue_state.queue.settings.to_message());
-                return Ok(v1::PutQueueResponse { settings, existed: true });
-            }
-            let (group, existed) =
-                self.get_or_create_group(state, v1::GroupScope::Unspecified, Reason::InvalidArgument)?;
-            if !existed {
-                group.start_cursor = group_start;
-            }
-            let queue_settings = QueueSettings::from_message(&settings);
-            let (term, group_start) = (group.term, group.start_cursor.clone());
-            group.queue_settings = Some(queue_settings.clone());
-            match &mut state.queue_state {
-                Some(queue_state) => queue_state.queue.set_settings(queue_settings),
-                None => {
-                    state.queue_state = Some(QueueState::new(Queue::new(queue_settings, term, group_start)))
-                }
-            }
-            self.coordinator.persist_group(&self.id, state, &self.group_cell);
-            (existed, state.last_write_ticket)
-        };
-        self.group_cell.waiting_workers.notify_one();
-        self.wait_until_write_committed(ticket).await?;
-        Ok(v1::PutQueueResponse { settings: Some(settings), existed })
-    }
-
     /// Builds the API description of the group from the coordinator's state.
     fn describe(&self, state: &GroupState) -> Option<v1::Group> {
         if let Some(active_region) = self.remote_active_region_name(state) {
@@ -753,6 +718,7 @@ impl GroupRequestContext<'_> {
             committed: commit::committed_positions(group),
             deletion_protection: group.deletion_protection,
             majority_lease: group.majority_lease,
+            filter: group.filter.stored().to_owned(),
             subscribed_origins: lag_origins(&self.manager.catalog().state(), group).to_wire(),
             ..v1::Group::default()
         };

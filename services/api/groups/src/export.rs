@@ -1,8 +1,9 @@
 //! Exports the state of a consumer group or work queue for a backup, page by page. Reads this region's replicas and
 //! mirrors of the shard logs, without involving the coordinator.
 //!
-//! A queue keeps running during the export. The export reads the queue's settled events first, then its dead letters,
-//! then its jobs, so that a job whose state changes between two pages is restored as unfinished.
+//! A queue keeps running during the export. The export reads the queue's settled events first, then its schedule and
+//! the jobs that came from it, then its dead letters, then all its jobs, so that a job whose state changes between two
+//! pages is restored as unfinished.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use meridian_coordination::export;
 use meridian_coordination::queue::dead_letters::{DeadLetterStreamState, parse_dead_letter};
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::key_hash;
-use meridian_coordination::queue::rows::QueueLoader;
+use meridian_coordination::queue::rows::{QueueLoader, schedule_key_prefix};
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::{GroupId, decode_group};
 use meridian_metadata::catalog::RegionRow;
@@ -42,7 +43,8 @@ pub async fn export_group(
     region: &RegionRow,
     page: v1::GroupStatePage,
 ) -> Result<v1::GetGroupStateResponse, ApiError> {
-    let GroupRecord { shard, stored_group } = find_group_in_replicas(manager, id, region).await?;
+    let GroupRecord { shard, mut stored_group } = find_group_in_replicas(manager, id, region).await?;
+    ContentReader::new(manager, id.stream).decrypt_filter(&mut stored_group.filter).await?;
     let (mut state, term, part) = (v1::GroupState::default(), stored_group.term, page.part());
     let first_page_of = |part: Part| v1::GroupStatePage { part: part.into(), ..Default::default() };
     let next_page = if stored_group.queue.is_none() {
@@ -66,9 +68,15 @@ pub async fn export_group(
                 .await?;
         Some(next_letter_page.unwrap_or_else(|| first_page_of(Part::Jobs)))
     } else {
-        let key_prefix = if part == Part::Jobs { id.jobs_key_prefix() } else { id.settled_rows_key_prefix() };
+        let (key_prefix, next_part) = match part {
+            Part::Unspecified | Part::DeadLetters => (id.settled_rows_key_prefix(), Some(Part::Schedule)),
+            Part::Schedule => (schedule_key_prefix(id), Some(Part::DueJobs)),
+            Part::DueJobs => (id.jobs_key_prefix(), Some(Part::DeadLetters)),
+            Part::Jobs => (id.jobs_key_prefix(), None),
+        };
+        let has_jobs = part != Part::Unspecified;
         let after_key = Some(page.after_row.to_vec()).filter(|after_key| after_key.starts_with(&key_prefix));
-        if part != Part::Jobs && after_key.is_none() {
+        if !has_jobs && after_key.is_none() {
             state.handled = export::offset_ranges_before_start(&stored_group);
         }
         let mut rows = read_replica_rows(
@@ -77,23 +85,24 @@ pub async fn export_group(
             StateRowQuery { key_prefix, after_key, max_rows_per_shard: QUEUE_ROWS_PER_PAGE },
         )
         .await?;
-        if part == Part::Jobs {
+        if has_jobs {
             let is_ordered_by_key = stored_group.queue.as_ref().is_some_and(|queue| queue.ordered_by_key);
             ContentReader::new(manager, id.stream)
                 .decrypt_job_rows(&mut rows, term, is_ordered_by_key)
                 .await?;
         }
         for row in &rows {
-            match part {
-                Part::Jobs => state.jobs.extend(export::decode_queue_jobs(term, row).unwrap_or_default()),
-                _ => _ = export::add_settled_events(&mut state, id, term, row),
+            if has_jobs {
+                state.jobs.extend(export::decode_queue_jobs(part, term, row).unwrap_or_default());
+            } else {
+                _ = export::add_settled_events(&mut state, id, term, row);
             }
         }
         match rows.get(QUEUE_ROWS_PER_PAGE - 1) {
             Some(last_row) => {
                 Some(v1::GroupStatePage { after_row: last_row.key.clone(), ..first_page_of(part) })
             }
-            None => (part != Part::Jobs).then(|| first_page_of(Part::DeadLetters)),
+            None => next_part.map(first_page_of),
         }
     };
     let (members, owners, start, first_retained) = Default::default();

@@ -32,6 +32,7 @@ use crate::domain::is_covered;
 use crate::fallback::{check_fallback, known_fallback_source};
 use crate::manager::GroupManager;
 use meridian_gateway::quorum::check_quorum;
+use meridian_gateway::subscribe::event_filter::compile_filter;
 use meridian_gateway::subscribe::latest::latest_cursor;
 use meridian_reads::acknowledged_ends::extents_for_seek;
 use meridian_reads::residency::stores_stream;
@@ -65,6 +66,15 @@ pub fn unexpected_response_error(response: &Answer) -> ApiError {
         Reason::Internal,
         format!("internal error: unexpected response from the group coordinator: {response:?}"),
     )
+}
+
+/// Checks that a group or queue can store the filter `text`, unless that is empty.
+pub(crate) async fn check_filter(manager: &GroupManager, text: &str) -> Result<(), ApiError> {
+    if Box::pin(compile_filter(manager.gateway(), text)).await?.is_some() {
+        // This only checks the level, which stays below 14 until the upgrade is finalised.
+        Box::pin(manager.gateway().raise_feature_level(FeatureLevel::V0_4)).await?;
+    }
+    Ok(())
 }
 
 impl GroupApi {
@@ -127,6 +137,9 @@ impl GroupApi {
                 "the request does not specify a member id: use a new random UUID each time a member joins",
             ));
         }
+        if !request.filter.is_empty() && !request.applies_filter {
+            return Err(invalid_argument("a heartbeat with a filter must also set applies_filter"));
+        }
         if request.session_timeout_ms == 0 {
             request.session_timeout_ms = DEFAULT_SESSION_TIMEOUT_MS;
         }
@@ -148,6 +161,7 @@ impl GroupApi {
             Vec::new()
         };
         if is_joining {
+            check_filter(&self.0, &request.filter).await?;
             self.0.gateway().require_feature_level(FeatureLevel::ConsumerGroups).await?;
         }
         let response = match self.0.call_coordinator(&id, start_cursor, Ask::Heartbeat(request.clone())).await
@@ -155,6 +169,7 @@ impl GroupApi {
             Err(error) if error.reason == Reason::GroupNotFound => {
                 let start_cursor = self.start_cursor(&stream_row, request.start.as_ref()).await?;
                 self.0.gateway().require_feature_level(FeatureLevel::ConsumerGroups).await?;
+                check_filter(&self.0, &request.filter).await?;
                 let join_request = v1::HeartbeatRequest { generation: 0, ..request };
                 self.0.call_coordinator(&id, start_cursor, Ask::Heartbeat(join_request)).await?
             }
@@ -211,6 +226,7 @@ impl GroupApi {
         let ResolvedGroup { id, stream_row } =
             self.resolve_group(request.stream.as_ref(), &request.group).await?;
         let start_cursor = self.start_cursor(&stream_row, request.start.as_ref()).await?;
+        check_filter(&self.0, &request.filter).await?;
         self.0.gateway().raise_feature_level(FeatureLevel::ConsumerGroups).await?;
         let (stream, is_global) = (request.stream.clone(), request.scope() == v1::GroupScope::Global);
         if !is_global && let Some(endpoint) = &fallback_from {
@@ -247,9 +263,14 @@ impl GroupApi {
         let changes_scope = ![v1::GroupScope::Unspecified, current_group.scope()].contains(&request.scope());
         let new_protection =
             request.deletion_protection.filter(|requested| *requested != current_group.deletion_protection);
-        if !changes_scope && new_protection.is_none() && request.majority_lease.is_none() {
+        if !changes_scope
+            && new_protection.is_none()
+            && request.majority_lease.is_none()
+            && request.filter.is_none()
+        {
             return Ok(v1::UpdateGroupResponse { changed: false });
         }
+        check_filter(&self.0, request.filter()).await?;
         if request.majority_lease == Some(true) && !current_group.majority_lease {
             if !survives_region_loss(&self.0.catalog().state()) {
                 return Err(invalid_argument(format!(
@@ -338,7 +359,7 @@ impl GroupApi {
                 }
                 subtract_settled_events(&mut lag, events);
             }
-            lag.events += group.queue_counts.as_ref().map_or(0, |counts| counts.redriven);
+            lag.events += group.queue_counts.as_ref().map_or(0, |counts| counts.redriven + counts.due);
         }
         // Estimate the catch-up time only for this region's groups, because the estimator would mix up groups with the
         // same id in different regions.
@@ -512,12 +533,12 @@ impl GroupApi {
                 _ => v1::Group::default(),
             };
         let origins = OriginFilter::from_wire(&group.subscribed_origins);
-        // Count redriven dead letters as skipped, because a reset discards them. Do not count them for a reset to the
-        // start of the stream, which delivers those events again.
-        let redriven_count = group
-            .queue_counts
-            .filter(|_| new_cursor.lanes().any(|(_, next)| next.0 > 0))
-            .map_or(0, |counts| counts.redriven);
+        // Count redriven dead letters and scheduled events as skipped, because a reset discards them. Do not count them
+        // for a reset to the start of the stream, which delivers those events again.
+        let counts = group.queue_counts.unwrap_or_default();
+        let scheduled_count = counts.scheduled + counts.due;
+        let is_start = new_cursor.lanes().all(|(_, next)| next.0 == 0);
+        let discarded_count = if is_start { 0 } else { counts.redriven + scheduled_count };
         let old_cursor =
             match self.0.call_coordinator(&id, new_cursor.to_bytes(), Ask::Reset(request)).await? {
                 Answer::Before(old_cursor) => parse_cursor(&stream_row, &old_cursor)?,
@@ -526,10 +547,16 @@ impl GroupApi {
         let (again, skipped) = if self.0.gateway().is_proposed_stream(id.stream) {
             (0, 0)
         } else {
-            Box::pin(self.0.count_reset_events(&stream_row, old_cursor.clone(), new_cursor.clone(), &origins))
+            // `old_cursor` stops at the first scheduled event, which the queue has already read past.
+            let read_cursor = if scheduled_count > 0 {
+                parse_cursor(&stream_row, &group.cursor)?
+            } else {
+                old_cursor.clone()
+            };
+            Box::pin(self.0.count_reset_events(&stream_row, read_cursor, new_cursor.clone(), &origins))
                 .await?
         };
-        for (verb, count) in [("skip", skipped + redriven_count), ("repeat", again)] {
+        for (verb, count) in [("skip", skipped + discarded_count), ("repeat", again)] {
             if count > 0 {
                 let effect = format!("{verb} up to {}", counted(count, "event"));
                 self.0.report_consequence(&id, group.queue.is_some(), Kind::GuaranteeWeakened, &effect);
@@ -540,7 +567,7 @@ impl GroupApi {
             before: old_cursor,
             after: new_cursor,
             again,
-            skipped: skipped + redriven_count,
+            skipped: skipped + discarded_count,
         })
     }
 
@@ -609,6 +636,15 @@ impl v1::group_service_server::GroupService for GroupApi {
     ) -> Result<Response<v1::CreateGroupResponse>, Status> {
         let fallback_from = known_fallback_source(&self.0, request.metadata());
         self.0.gateway().to_grpc_response(self.handle_create(request.into_inner(), fallback_from).await)
+    }
+
+    async fn check_filter(
+        &self,
+        request: Request<v1::CheckFilterRequest>,
+    ) -> Result<Response<v1::CheckFilterResponse>, Status> {
+        self.0.check_ready()?;
+        let result = check_filter(&self.0, &request.get_ref().filter).await;
+        self.0.gateway().to_grpc_response(result.map(|()| v1::CheckFilterResponse {}))
     }
 
     async fn update_group(

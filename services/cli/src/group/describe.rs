@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_ingest::event_json::RegionNames;
-use meridian_sdk::v1::{Group, GroupMember};
+use meridian_sdk::v1::{Group, GroupMember, ScheduledEvent};
 use meridian_terminal::colour::Severity;
 use meridian_terminal::output::TextPage;
 use meridian_terminal::{human, timestamp};
-use meridian_types::{Cursor, Origin};
+use meridian_types::{Cursor, Lane, Origin};
 use serde::Serialize;
 
 use super::group_scope_name;
 use super::lag::ConsumerLag;
-use super::queue::QueueDetails;
+use super::queue::{QueueDetails, ScheduledEventRow};
 
 /// Length of the member ID prefix that is shown, enough to distinguish random IDs.
 const SHORT_MEMBER_ID_LEN: usize = 8;
@@ -28,6 +28,8 @@ pub struct GroupDetails {
     active_region: String,
     deletion_protection: bool,
     majority_lease: bool,
+    /// `None` if the group receives all events.
+    filter: Option<String>,
     created_at_ms: u64,
     /// Time of the group's last offset commit, in Unix milliseconds. `None` if it has never committed.
     committed_at_ms: Option<u64>,
@@ -107,6 +109,7 @@ impl GroupDetails {
             active_region: group.active_region,
             deletion_protection: group.deletion_protection,
             majority_lease: group.majority_lease,
+            filter: Some(group.filter).filter(|filter| !filter.is_empty()),
             created_at_ms: group.created_ms,
             committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
             lag: group.lag.into(),
@@ -116,6 +119,18 @@ impl GroupDetails {
             cursor: cursor.map(|cursor| cursor.to_string()),
             was_created: None,
         }
+    }
+
+    /// Adds the earliest of a queue's scheduled events.
+    pub fn set_scheduled_events(&mut self, events: &[ScheduledEvent], regions: &RegionNames) {
+        let Some(queue) = &mut self.queue else { return };
+        let to_row = |event: &ScheduledEvent| {
+            let lane = Lane::try_from(event.lane.as_ref()?).ok()?;
+            let position =
+                format!("{}/{}/{}", lane.partition.0, origin_name(lane.origin, regions), event.offset);
+            Some(ScheduledEventRow { position, deliver_at_ms: event.deliver_at_ms })
+        };
+        queue.next_scheduled = events.iter().filter_map(to_row).collect();
     }
 
     /// Formats the group as text.
@@ -132,10 +147,14 @@ impl GroupDetails {
                 if self.deletion_protection {
                     page.append_line("protected:    against deletion");
                 }
+                if let Some(filter) = &self.filter {
+                    page.append_line(format_args!("filter:       {filter}"));
+                }
                 page.append_line(format_args!("backlog:      {}", self.lag.describe()));
                 queue.write_to(&mut page);
                 page.append_line("");
                 self.write_workers(&mut page);
+                queue.write_scheduled_events(&mut page);
             }
             None => {
                 let last_commit_time =
@@ -150,6 +169,9 @@ impl GroupDetails {
                 ));
                 if self.deletion_protection {
                     page.append_line("protected:   against deletion");
+                }
+                if let Some(filter) = &self.filter {
+                    page.append_line(format_args!("filter:      {filter}"));
                 }
                 page.append_line(format_args!("last commit: {last_commit_time}"));
                 page.append_line(format_args!("lag:         {}", self.lag.describe()));
@@ -372,6 +394,33 @@ mod tests {
         assert_eq!(
             (&json["queue"]["leased"], &json["queue"]["settings"]["max_tries"]),
             (&12.into(), &5.into())
+        );
+    }
+
+    #[test]
+    fn shows_filter_and_scheduled_events() {
+        let regions: RegionNames = [(RegionId(1), "us".to_owned())].into();
+        let filtered = Group { filter: "key == 'a'".into(), ..group() };
+        let view = GroupDetails::new(filtered.clone(), &regions);
+        assert!(view.render_page().as_str().contains("\nfilter:      key == 'a'\n"));
+
+        let queue_counts = Some(v1::QueueCounts { scheduled: 1_200, ..v1::QueueCounts::default() });
+        let queue = Group { queue: Some(v1::QueueSettings::default()), queue_counts, ..filtered };
+        let mut view = GroupDetails::new(queue, &regions);
+        let lane = Lane { stream: StreamId(7), partition: Partition(3), origin: Origin::first(RegionId(1)) };
+        let event = ScheduledEvent { lane: Some(lane.into()), offset: 17, deliver_at_ms: 86_400_000 };
+        view.set_scheduled_events(&[event], &regions);
+        let page = view.render_page();
+        for text in
+            ["\nfilter:       key == 'a'\n", "\nscheduled:    1,200 events\n", "\n3/us/17 ", "1970-01-02"]
+        {
+            assert!(page.as_str().contains(text), "no {text:?} in {}", page.as_str());
+        }
+        let json = serde_json::to_value(&view).unwrap();
+        assert_eq!((&json["filter"], &json["queue"]["scheduled"]), (&"key == 'a'".into(), &1_200.into()));
+        assert_eq!(
+            json["queue"]["next_scheduled"],
+            serde_json::json!([{"position": "3/us/17", "deliver_at_ms": 86_400_000}])
         );
     }
 

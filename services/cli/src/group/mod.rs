@@ -2,6 +2,7 @@
 //! a member, use `meridian consume --group`.
 
 mod describe;
+mod filter;
 mod lag;
 mod list;
 mod queue;
@@ -21,6 +22,7 @@ use crate::consume::parse_start_position;
 use crate::region_names::region_names;
 use crate::scope::GroupScopeArg;
 
+pub use self::filter::{FILTER_HELP, FilterChangeArgs, parse_filter};
 pub use self::list::{ListGroupsArgs, list_groups};
 pub use self::queue::QueueSettingsOutput;
 pub use self::reset::{ResetGroupArgs, reset_group};
@@ -42,8 +44,8 @@ pub enum Command {
     /// Show a group's members, and the position and consumer lag of each partition.
     #[command(aliases = ["get", "describe"])]
     Show(DescribeGroupArgs),
-    /// Make a regional group global, or set its deletion protection or majority lease. The group keeps its positions,
-    /// and its members keep running.
+    /// Make a regional group global, or set its filter, deletion protection or majority lease. The group keeps its
+    /// positions. Its members keep running, but must be stopped to change the filter.
     Update(UpdateGroupArgs),
     /// Move a group to another position in the stream. Fails if the group has members.
     Reset(ResetGroupArgs),
@@ -64,6 +66,8 @@ pub struct CreateGroupArgs {
     /// on standby.
     #[arg(long, value_enum)]
     scope: Option<GroupScopeArg>,
+    #[arg(long, value_name = "EXPRESSION", value_parser = parse_filter, help = FILTER_HELP)]
+    filter: Option<String>,
     /// Prevent deletion of the group and its stream over any protocol. Turn off with `group update
     /// --deletion-protection=false`.
     #[arg(long)]
@@ -81,6 +85,9 @@ pub struct CreateGroupArgs {
 pub struct DescribeGroupArgs {
     #[command(flatten)]
     selector: GroupSelector,
+    /// For a work queue, list up to this many scheduled events, the earliest first.
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(0..=1000))]
+    scheduled: u32,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -122,8 +129,9 @@ async fn create_group(args: CreateGroupArgs) -> CommandOutcome {
     let admin = args.selector.admin()?;
     let GroupSelector { stream, group, .. } = &args.selector;
     let creation = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
+        let (scope, filter) = (args.scope.map(GroupScope::from), args.filter.as_deref().unwrap_or_default());
         let result =
-            admin.create_group(stream, group, args.from.clone(), args.scope.map(GroupScope::from)).await;
+            Box::pin(admin.create_filtered_group(stream, group, args.from.clone(), scope, filter)).await;
         let (mut created_group, is_new) = suggest::with_stream_suggestions(admin, stream, result).await?;
         if args.majority_lease {
             args.selector.set_majority_lease(admin, GroupKind::ConsumerGroup, Some(true), is_new).await?;
@@ -158,7 +166,19 @@ pub async fn describe_group(args: DescribeGroupArgs, kind: GroupKind) -> Command
     if kind == GroupKind::WorkQueue {
         args.selector.check_kind(kind, &existing_group, "show")?;
     }
-    let view = GroupDetails::new(existing_group, &region_names(&admin).await?);
+    let has_scheduled = existing_group.queue_counts.as_ref().is_some_and(|counts| counts.scheduled > 0);
+    let regions = region_names(&admin).await?;
+    let mut view = GroupDetails::new(existing_group, &regions);
+    if has_scheduled && args.scheduled > 0 {
+        let GroupSelector { stream, group, .. } = &args.selector;
+        match Box::pin(admin.scheduled_events(stream, group, args.scheduled)).await {
+            // A standby region has the counts, but only the active region has the list.
+            Err(error) if error.reason() == Some(Reason::GroupInUse) => {
+                eprintln!("meridian: warning: cannot list the scheduled events: {error}");
+            }
+            result => view.set_scheduled_events(&result?, &regions),
+        }
+    }
     if args.json {
         output::print_json(&view)?;
     } else {

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use meridian_sdk::v1::{QueueCounts, QueueSettings};
 use meridian_terminal::colour::Severity;
-use meridian_terminal::human;
 use meridian_terminal::output::TextPage;
+use meridian_terminal::{human, timestamp};
 use serde::Serialize;
 
 /// The counts and settings of a work queue.
@@ -15,6 +15,11 @@ pub struct QueueDetails {
     leased_events: u64,
     #[serde(rename = "delayed")]
     delayed_events: u64,
+    /// Events that are waiting for their own delivery time.
+    #[serde(rename = "scheduled")]
+    scheduled_events: u64,
+    /// The earliest of those events.
+    pub next_scheduled: Vec<ScheduledEventRow>,
     /// Events blocked by an earlier event with the same key.
     #[serde(rename = "behind_keys")]
     events_blocked_by_key: u64,
@@ -28,6 +33,13 @@ pub struct QueueDetails {
     #[serde(rename = "dropped")]
     events_deleted_unprocessed: u64,
     settings: QueueSettingsOutput,
+}
+
+#[derive(Debug, Serialize)]
+pub struct ScheduledEventRow {
+    /// In the form that `queue explain` accepts.
+    pub position: String,
+    pub deliver_at_ms: u64,
 }
 
 /// Queue settings as shown in text and JSON output.
@@ -48,11 +60,13 @@ pub struct QueueSettingsOutput {
 impl QueueDetails {
     /// Builds the view from a node's response. Returns `None` if the group is not a queue.
     pub fn new(settings: Option<QueueSettings>, counts: Option<QueueCounts>) -> Option<Self> {
-        let QueueCounts { leased, delayed, behind_keys, dead, lost, dropped, .. } =
+        let QueueCounts { leased, delayed, scheduled, behind_keys, dead, lost, dropped, .. } =
             counts.unwrap_or_default();
         Some(Self {
             leased_events: leased,
             delayed_events: delayed,
+            scheduled_events: scheduled,
+            next_scheduled: Vec::new(),
             events_blocked_by_key: behind_keys,
             dead_letter_count: dead,
             lost_events: lost + dropped,
@@ -70,6 +84,12 @@ impl QueueDetails {
             "in progress:  {leased} leased, {delayed} delayed, {blocked_count_text} blocked by an earlier event with \
              the same key"
         ));
+        if self.scheduled_events > 0 {
+            page.append_line(format_args!(
+                "scheduled:    {}",
+                human::format_event_count(self.scheduled_events)
+            ));
+        }
         let dead = human::format_event_count(self.dead_letter_count);
         let tone = if self.dead_letter_count > 0 { Severity::Warning } else { Severity::Normal };
         page.append_line(format_args!("dead letters: {}", tone.paint(&dead)));
@@ -88,6 +108,16 @@ impl QueueDetails {
             ));
         }
         self.settings.append_to_page(page);
+    }
+
+    pub fn write_scheduled_events(&self, page: &mut TextPage) {
+        if !self.next_scheduled.is_empty() {
+            page.append_line("");
+            page.append_line(format_args!("{:<30} DELIVERY TIME", "SCHEDULED EVENT"));
+        }
+        for ScheduledEventRow { position, deliver_at_ms } in &self.next_scheduled {
+            page.append_line(format_args!("{position:<30} {}", timestamp::format_utc(*deliver_at_ms)));
+        }
     }
 }
 

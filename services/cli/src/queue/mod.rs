@@ -18,7 +18,10 @@ use serde::Serialize;
 
 use self::settings::{QueueSettingsArgs, describe_reset_settings};
 use crate::consume::parse_start_position;
-use crate::group::{self, GroupKind, GroupSelector, QueueSettingsOutput, STREAM_POSITION_HELP};
+use crate::group::{
+    self, FILTER_HELP, FilterChangeArgs, GroupKind, GroupSelector, QueueSettingsOutput, STREAM_POSITION_HELP,
+    parse_filter,
+};
 use crate::scope::GroupScopeArg;
 
 const QUEUE_SCOPE_HELP: &str = "Scope of the queue. With `region` (the default for a new queue), the queue serves only this region's \
@@ -74,6 +77,9 @@ pub struct CreateQueueArgs {
     #[arg(long, value_name = "POSITION", default_value = "start", value_parser = parse_start_position, allow_hyphen_values = true,
         help = format!("Start position of a new queue: {STREAM_POSITION_HELP}"))]
     from: StartFrom,
+    #[arg(long, value_name = "EXPRESSION", value_parser = parse_filter,
+        help = format!("{FILTER_HELP}. If omitted, an existing queue keeps its filter"))]
+    filter: Option<String>,
     #[arg(long, value_enum, help = QUEUE_SCOPE_HELP)]
     scope: Option<GroupScopeArg>,
     /// Prevent deletion of the queue and its stream over any protocol. Turn off with `queue update
@@ -105,6 +111,8 @@ pub struct UpdateQueueArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     majority_lease: Option<bool>,
     #[command(flatten)]
+    filter: FilterChangeArgs,
+    #[command(flatten)]
     change: ChangeArgsWithJson,
 }
 
@@ -130,6 +138,8 @@ struct QueueChangeOutput<'a> {
     was_created: bool,
     #[serde(flatten)]
     settings: QueueSettingsOutput,
+    /// `None` if the queue receives all events.
+    filter: Option<&'a str>,
 }
 
 /// The JSON output of `queue redrive`.
@@ -162,12 +172,14 @@ async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
     let GroupSelector { stream, group: queue, .. } = &args.selector;
     let requested_settings = args.settings.clone().apply_to(QueueSettings::default());
     // A failed lookup must not stop the command, which reports its own errors.
-    let existing_settings = Box::pin(admin.get_group(stream, queue)).await.ok().and_then(|group| group.queue);
-    let kept_settings = existing_settings.map(|settings| args.settings.clone().apply_to(settings));
+    let existing = Box::pin(admin.get_group(stream, queue)).await.unwrap_or_default();
+    let kept_settings = existing.queue.map(|settings| args.settings.clone().apply_to(settings));
     // The dry run warns, so that the user can still decline. The real call warns only if the dry run did not.
     let has_warned = AtomicBool::new(false);
     let creation = args.change.run(&admin, Confirm::IfHarmful, async |admin| {
-        let result = admin.put_queue(stream, queue, requested_settings.clone(), args.from.clone()).await;
+        let (settings, from) = (requested_settings.clone(), args.from.clone());
+        let result =
+            Box::pin(admin.put_filtered_queue(stream, queue, settings, from, args.filter.as_deref())).await;
         let (settings, was_created) = suggest::with_stream_suggestions(admin, stream, result).await?;
         let warnings = match &kept_settings {
             Some(kept) => describe_reset_settings(kept, &settings),
@@ -200,8 +212,9 @@ async fn create_queue(args: CreateQueueArgs) -> CommandOutcome {
     });
     let (settings, was_created) = creation.await?;
     let already_exists_message = "already exists and keeps its position. The queue now has these settings:";
+    let filter = Some(args.filter.as_deref().unwrap_or(&existing.filter)).filter(|text| !text.is_empty());
     print_queue_settings(
-        &QueueChangeOutput { stream, queue, was_created, settings: settings.into() },
+        &QueueChangeOutput { stream, queue, was_created, settings: settings.into(), filter },
         already_exists_message,
         args.change.json,
     )
@@ -227,14 +240,17 @@ async fn update_queue(args: UpdateQueueArgs) -> CommandOutcome {
         if settings.dead_letters == format!("{stream}.{queue}.dead") {
             settings.dead_letters.clear();
         }
-        // If the queue was deleted concurrently, `put_queue` recreates the queue, positioned at the start of the stream.
+        // If the queue was deleted concurrently, this recreates the queue, positioned at the start of the stream.
+        let (settings, filter) = (args.settings.clone().apply_to(settings), args.filter.new_filter());
         let result =
-            admin.put_queue(stream, queue, args.settings.clone().apply_to(settings), StartFrom::Start).await;
+            Box::pin(admin.put_filtered_queue(stream, queue, settings, StartFrom::Start, filter)).await;
         suggest::with_stream_suggestions(admin, stream, result).await
     });
     let (settings, was_created) = update.await?;
+    let filter =
+        Some(args.filter.new_filter().unwrap_or(&existing_queue.filter)).filter(|text| !text.is_empty());
     print_queue_settings(
-        &QueueChangeOutput { stream, queue, was_created, settings: settings.into() },
+        &QueueChangeOutput { stream, queue, was_created, settings: settings.into(), filter },
         "now has these settings:",
         args.change.json,
     )
@@ -254,6 +270,9 @@ fn print_queue_settings(
     eprintln!("queue {} of stream {} {status}", row.queue, row.stream);
     let mut page = output::TextPage::default();
     row.settings.append_to_page(&mut page);
+    if let Some(filter) = row.filter {
+        page.append_line(format_args!("filter:       {filter}"));
+    }
     output::print_text(page.as_str())?;
     Ok(CommandExitCode::Ok)
 }

@@ -7,7 +7,7 @@ use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::regions::{self, RegionStates};
 use meridian_terminal::{human, output};
 use meridian_types::limits;
-use meridian_types::settings::CleanupPolicy;
+use meridian_types::settings::{CleanupPolicy, IdempotencyWindow, Setting as _};
 use serde::Serialize;
 
 use super::compaction_row::CompactionRow;
@@ -52,6 +52,8 @@ pub struct StreamRow {
     pub compaction: Option<CompactionRow>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tiering: Option<TieringRow>,
+    /// `None` if the stream has the default window.
+    pub idempotency_window_ms: Option<u64>,
     pub labels: BTreeMap<String, String>,
     pub created_at_ms: u64,
     pub version: u64,
@@ -110,6 +112,8 @@ impl From<Stream> for StreamRow {
             cleanup_policy: CleanupPolicy::effective(&settings.labels, has_retention).to_string(),
             compaction: stream.compaction.map(|status| CompactionRow::new(status, &settings.labels)),
             tiering: TieringRow::new(stream.tiering, &settings.labels),
+            idempotency_window_ms: IdempotencyWindow::get(&settings.labels)
+                .and_then(|window| u64::try_from(window.0.as_millis()).ok()),
             labels: settings.labels,
             created_at_ms: stream.created_at_ms,
             version: stream.version,
@@ -194,6 +198,12 @@ pub fn print_stream(row: &StreamRow, as_json: bool) -> CommandOutcome {
     output::print_line(format_args!("cleanup:     {} (Kafka's cleanup.policy)", row.cleanup_policy))?;
     for line in row.compaction.iter().flat_map(CompactionRow::to_text_lines) {
         output::print_line(line)?;
+    }
+    if let Some(window) = IdempotencyWindow::get(&row.labels) {
+        output::print_line(format_args!(
+            "idempotency: keys are remembered for {}",
+            human::format_exact_duration(window.0)
+        ))?;
     }
     if row.min_regions > 1 {
         output::print_line(format_args!(

@@ -55,7 +55,7 @@ async fn wait_for_stats(node: &TestNode, stream: &str, expected: &[&str]) -> Vec
 
 async fn create_group(node: &TestNode, stream: &str, group: &str, scope: v1::GroupScope) {
     let (stream, group) = (Some(stream_ref(stream)), group.to_owned());
-    let request = v1::CreateGroupRequest { stream, group, start: None, scope: scope.into() };
+    let request = v1::CreateGroupRequest { stream, group, scope: scope.into(), ..Default::default() };
     wait_until("the group is created", async || {
         group_client(node).create_group(request.clone()).await.is_ok()
     })

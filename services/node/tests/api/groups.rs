@@ -423,8 +423,9 @@ async fn same_name_groups_are_separate_unless_global() {
     let create_global_group_request = |group: &str| v1::CreateGroupRequest {
         stream: Some(stream_ref("a")),
         group: group.into(),
-        start: None,
+
         scope: v1::GroupScope::Global.into(),
+        ..Default::default()
     };
     let result = group_client(&us).create_group(create_global_group_request(GROUP)).await.map_err(api_error);
     assert_reason(result, GroupExists, "regions have it for themselves");
@@ -548,8 +549,9 @@ async fn only_members_of_global_groups_fail_over_to_another_region() {
         let request = v1::CreateGroupRequest {
             stream: Some(stream_ref("a")),
             group: group.into(),
-            start: None,
+
             scope: scope.into(),
+            ..Default::default()
         };
         group_client(&us).create_group(request).await.unwrap();
     }

@@ -59,7 +59,7 @@ pub async fn join_group(client: &mut KafkaClient, topic: &'static str) -> JoinGr
     join_group_with_topics(client, &[topic]).await
 }
 
-async fn join_group_with_topics(client: &mut KafkaClient, topics: &[&'static str]) -> JoinGroupResponse {
+pub async fn join_group_with_topics(client: &mut KafkaClient, topics: &[&'static str]) -> JoinGroupResponse {
     let mut metadata = BytesMut::new();
     metadata.put_i16(0);
     let topics = topics.iter().copied().map(StrBytes::from_static_str).collect();

@@ -30,7 +30,10 @@ async fn moves_global_groups_and_queues_that_have_no_members() {
     let global = v1::GroupScope::Global;
     for (group, scope) in [("busy", global), ("idle", global), ("regional", v1::GroupScope::Region)] {
         let (stream, group, scope) = (stream.clone(), group.into(), scope.into());
-        groups.create_group(v1::CreateGroupRequest { stream, group, start: None, scope }).await.unwrap();
+        groups
+            .create_group(v1::CreateGroupRequest { stream, group, scope, ..Default::default() })
+            .await
+            .unwrap();
     }
     let queue = v1::PutQueueRequest { stream: stream.clone(), group: "jobs".into(), ..Default::default() };
     QueueServiceClient::new(us.channel.clone()).put_queue(queue).await.unwrap();

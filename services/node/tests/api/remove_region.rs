@@ -90,8 +90,9 @@ async fn planned_removal_waits_for_the_mirror_and_moves_publishers_and_groups() 
     let create = v1::CreateGroupRequest {
         stream: Some(stream_ref("a")),
         group: "mails".into(),
-        start: None,
+
         scope: v1::GroupScope::Global.into(),
+        ..Default::default()
     };
     GroupServiceClient::new(eu.channel.clone()).create_group(create).await.unwrap();
 

@@ -99,7 +99,7 @@ impl Bank {
             .find(|name| shard_of_group(TenantId::DEFAULT, name, SHARD_COUNT) == Shard::Group.number())
             .unwrap();
         let (stream, scope) = (Some(stream_ref(requests)), v1::GroupScope::Global.into());
-        let request = v1::CreateGroupRequest { stream, group: group.clone(), scope, start: None };
+        let request = v1::CreateGroupRequest { stream, group: group.clone(), scope, ..Default::default() };
         GroupServiceClient::new(node.channel.clone()).create_group(request).await.unwrap();
         node.publish_values(requests, 0, &["request"; 5]).await;
         let bank = Self { nodes, requests, outputs: [debits, credits], group, filler };
@@ -766,7 +766,8 @@ async fn late_transactions_do_not_count_as_lag() {
 
     let (mut groups, group) = (GroupServiceClient::new(us.channel.clone()), "audit".to_owned());
     let scope = v1::GroupScope::Region.into();
-    let request = v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), scope, start: None };
+    let request =
+        v1::CreateGroupRequest { stream: stream.clone(), group: group.clone(), scope, ..Default::default() };
     groups.create_group(request).await.unwrap();
     let request = v1::GetGroupRequest { stream, group };
     wait_until("the group has no lag", async || {

@@ -271,12 +271,15 @@ impl GroupRestore<'_> {
         wait_until_mirrored(client, self.stream_name, end, self.idle_timeout).await?;
         let (admin, stream, name, settings) =
             (client.admin(), self.stream_name, &group.name, group.settings());
-        let group_exists = match admin.get_group(stream, name).await {
+        let current_filter = match admin.get_group(stream, name).await {
             Ok(_) if self.existing_group_policy == ExistingGroupPolicy::Keep => return Ok(None),
-            Ok(_) => true,
-            Err(SdkError::Refused(error)) if error.reason == Reason::GroupNotFound => false,
+            Ok(current) => Some(current.filter),
+            Err(SdkError::Refused(error)) if error.reason == Reason::GroupNotFound => None,
             Err(error) => return Err(error.into()),
         };
+        let group_exists = current_filter.is_some();
+        let new_filter = Some(settings.filter.as_str())
+            .filter(|saved| *saved != current_filter.as_deref().unwrap_or_default());
         let start_position = || StartFrom::Cursor(progress.position.clone());
         if group_exists {
             admin.reset_group(stream, name, start_position(), false).await?;
@@ -292,9 +295,18 @@ impl GroupRestore<'_> {
                     // the original queue, which may still use it.
                     queue.dead_letters.clear();
                 }
-                admin.put_queue(stream, name, queue, start_position()).await?;
+                Box::pin(admin.put_filtered_queue(stream, name, queue, start_position(), new_filter)).await?;
             } else if !group_exists {
-                admin.create_group(stream, name, start_position(), scope).await?;
+                Box::pin(admin.create_filtered_group(
+                    stream,
+                    name,
+                    start_position(),
+                    scope,
+                    &settings.filter,
+                ))
+                .await?;
+            } else if let Some(filter) = new_filter {
+                Box::pin(admin.set_group_filter(stream, name, filter)).await?;
             }
             // A new consumer group was created with its scope, so skip `set_group_scope`, which nodes of release 0.2.0
             // do not support.

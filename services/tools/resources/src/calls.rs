@@ -23,6 +23,14 @@ impl Calls {
         decode_message(self.0.get(index).filter(|call| call.method == R::PATH)?.request.clone()).ok()
     }
 
+    /// Returns the filter that the call at `index` gives to a group or queue.
+    fn filter(&self, index: usize) -> Option<String> {
+        (self.get::<v1::CreateGroupRequest>(index).map(|request| request.filter))
+            .or_else(|| self.get::<v1::UpdateGroupRequest>(index)?.filter)
+            .or_else(|| self.get::<v1::PutQueueRequest>(index)?.filter)
+            .filter(|filter| !filter.is_empty())
+    }
+
     /// Makes the calls in order. Some go through the client's own methods, which notice an older node that ignores a
     /// field, wait for a home to move, and never leave a new tenant unrestricted.
     pub(crate) async fn execute(&self, admin: &Admin, id: &ObjectId) -> Result<(), SdkError> {
@@ -34,6 +42,9 @@ impl Calls {
             done = 2;
         }
         for (index, call) in self.0.iter().enumerate().skip(done) {
+            if let Some(filter) = self.filter(index) {
+                Box::pin(admin.check_filter(&filter)).await?;
+            }
             let lease = self.get::<v1::UpdateGroupRequest>(index).and_then(|request| request.majority_lease);
             if let Some(request) = self.get::<v1::CreateStreamRequest>(index) {
                 Box::pin(admin.create(&id.name, request.settings.unwrap_or_default())).await?;

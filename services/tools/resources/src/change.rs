@@ -104,6 +104,8 @@ impl Change {
             (Spec::Stream(new), Some(Spec::Stream(old))) => {
                 new.dead_letters_of.clone_from(&old.dead_letters_of);
                 new.log_compaction = new.log_compaction.or(old.log_compaction);
+                new.idempotency_window =
+                    new.idempotency_window.take().or_else(|| old.idempotency_window.clone());
                 new.keep_current_home(old, stream);
             }
             (Spec::Group(new), Some(Spec::Group(old))) => {
@@ -111,12 +113,16 @@ impl Change {
                     new.scope = old.scope;
                 }
                 new.start = None;
+                new.filter = new.filter.take().or_else(|| old.filter.clone());
             }
             (Spec::Tenant(new), Some(Spec::Tenant(old))) => new.keep_omitted_settings(old),
             (Spec::Schema(new), Some(Spec::Schema(old))) => new.keep_current_history(old)?,
             // An existing grant never needs an update, because its ID includes all its fields.
             (Spec::Grant(_), Some(_)) => return Ok(None),
             _ => {}
+        }
+        if let Spec::Group(group) = &mut spec {
+            group.filter.take_if(|filter| filter.is_empty());
         }
         if current == Some(&spec) {
             return Ok(None);

@@ -58,6 +58,50 @@ fn compaction_fields_equal_their_labels_and_an_omitted_opt_out_stays() {
 }
 
 #[test]
+fn idempotency_window_equals_its_label_and_stays_if_omitted() {
+    let old = json!({"labels": {"meridian.idempotency-window-ms": "60000"}});
+    for unchanged in [json!({}), json!({"idempotencyWindow": "60s"})] {
+        assert_eq!(plan(Kind::Stream, old.clone(), unchanged), Ok(None));
+    }
+    let change = plan(Kind::Stream, old.clone(), json!({"partitions": 8})).unwrap().unwrap();
+    let settings = change.calls.get::<v1::UpdateStreamRequest>(0).unwrap().settings.unwrap();
+    assert_eq!(settings.labels["meridian.idempotency-window-ms"], "60000");
+    assert_eq!(
+        summary(Kind::Stream, old, json!({"idempotencyWindow": "2h"})),
+        "update stream shop/orders: idempotencyWindow 1m -> 2h"
+    );
+    for window in ["999ms", "25h"] {
+        assert!(resource(Kind::Stream, json!({"idempotencyWindow": window})).is_err(), "{window}");
+    }
+}
+
+#[test]
+fn filter_stays_if_omitted_and_is_removed_if_empty() {
+    let group = |filter: Option<&str>| json!({"stream": "jobs", "filter": filter});
+    for (old, new, expected) in [
+        (Some("true"), None, None),
+        (Some("true"), Some("true"), None),
+        (None, Some(""), None),
+        (None, Some("true"), Some("true")),
+        (Some("true"), Some(""), Some("")),
+    ] {
+        let change = plan(Kind::Group, group(old), group(new)).unwrap();
+        let sent =
+            change.map(|change| change.calls.get::<v1::UpdateGroupRequest>(0).unwrap().filter.unwrap());
+        assert_eq!(sent.as_deref(), expected, "{old:?} to {new:?}");
+    }
+}
+
+#[test]
+fn new_group_or_queue_gets_its_filter_in_the_call_that_creates_it() {
+    let calls = |spec| Change::plan(&resource(Kind::Group, spec).unwrap(), None).unwrap().unwrap().calls;
+    let group = calls(json!({"stream": "jobs", "filter": "true"}));
+    assert_eq!((group.0.len(), group.get::<v1::CreateGroupRequest>(0).unwrap().filter.as_str()), (1, "true"));
+    let queue = calls(json!({"stream": "jobs", "filter": "true", "queue": {}}));
+    assert_eq!((queue.0.len(), queue.get::<v1::PutQueueRequest>(0).unwrap().filter()), (1, "true"));
+}
+
+#[test]
 fn local_retention_fields_equal_their_labels() {
     let unlimited = "9223372036854775807";
     for (ms, bytes, age, size) in

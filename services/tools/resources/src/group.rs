@@ -30,6 +30,9 @@ pub struct GroupSpec {
     /// Position at which a new group starts. Defaults to `earliest`. It never moves an existing group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start: Option<StartPosition>,
+    /// CEL expression that selects the events to deliver. Unchanged if omitted; `""` removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter: Option<String>,
     /// Whether the cluster refuses to delete the group and its stream.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deletion_protection: bool,
@@ -88,7 +91,8 @@ impl GroupSpec {
         check_stream_or_group_name("name", name)?;
         check_stream_or_group_name("stream", &self.stream)?;
         let group = v1::Group { group: name.to_owned(), ..to_message::<v1::Group>("", &self)? };
-        Ok(Self { start: self.start, ..Self::from_wire(&self.stream, &group)? })
+        // The message does not distinguish an omitted filter from a removed one.
+        Ok(Self { start: self.start, filter: self.filter.clone(), ..Self::from_wire(&self.stream, &group)? })
     }
 
     pub(crate) fn from_wire(stream: &str, group: &v1::Group) -> Result<Self, Error> {
@@ -115,18 +119,32 @@ impl GroupSpec {
             v1::UpdateGroupRequest { stream: stream.clone(), group: group.clone(), ..Default::default() };
         let scope = i32::from(if self.scope.is_some() { GroupScope::Global } else { GroupScope::Region });
         let (mut calls, start_latest) = (Calls::default(), self.start == Some(StartPosition::Latest));
+        let mut filter = (self.filter.as_ref() != current.and_then(|group| group.filter.as_ref()))
+            .then(|| self.filter.clone().unwrap_or_default());
         match &self.queue {
             Some(queue) if current.is_none_or(|group| group.queue != self.queue) => {
                 let settings = Some(to_message::<v1::QueueSettings>("queue.", queue)?);
-                calls.add(&v1::PutQueueRequest { stream, group, settings, start_cursor: None, start_latest });
+                let filter = filter.take();
+                calls.add(&v1::PutQueueRequest {
+                    stream,
+                    group,
+                    settings,
+                    start_cursor: None,
+                    start_latest,
+                    filter,
+                });
             }
             None if current.is_none() => {
                 let from = Some(group_start::From::Latest(v1::Latest {}));
                 let start = start_latest.then_some(v1::GroupStart { from });
-                calls.add(&v1::CreateGroupRequest { stream, group, start, scope });
+                let filter = filter.take().unwrap_or_default();
+                calls.add(&v1::CreateGroupRequest { stream, group, start, scope, filter });
                 is_global = self.scope.is_some();
             }
             _ => {}
+        }
+        if filter.is_some() {
+            calls.add(&v1::UpdateGroupRequest { filter, ..update.clone() });
         }
         if self.scope.is_some() && !is_global {
             calls.add(&v1::UpdateGroupRequest { scope, ..update.clone() });

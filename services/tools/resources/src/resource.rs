@@ -16,6 +16,7 @@ use crate::tenant::TenantSpec;
 /// The `spec` of a resource of any kind.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(untagged)]
+#[allow(clippy::large_enum_variant)] // Most specs are streams, so a box would save no memory.
 pub enum Spec {
     Tenant(TenantSpec),
     Schema(SchemaSpec),

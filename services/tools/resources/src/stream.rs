@@ -6,8 +6,8 @@ use std::time::Duration;
 use meridian_sdk::v1::{self, StreamPriority};
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::settings::{
-    CleanupPolicy, DeleteRetention, Labels, LocalRetention, LocalRetentionBytes, LogCompaction,
-    MaxCompactionLag, MaxMessageBytes, MinCompactionLag, Setting,
+    CleanupPolicy, DeleteRetention, IdempotencyWindow, Labels, LocalRetention, LocalRetentionBytes,
+    LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCompactionLag, Setting,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -92,6 +92,9 @@ pub struct StreamSpec {
     /// An uncompacted event of this age starts log compaction. Unlimited by default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_compaction_lag: Option<DurationText>,
+    /// How long idempotency keys are remembered, from `1s` to `24h` (the default). Unchanged if omitted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub idempotency_window: Option<DurationText>,
     /// Whether the cluster refuses to delete the stream.
     #[serde(default, skip_serializing_if = "is_default")]
     pub deletion_protection: bool,
@@ -238,6 +241,8 @@ pub(crate) fn move_labels_to_fields(settings: &mut v1::StreamSettings, format: E
         .map(|age| field_limit(u64::try_from(age.0.as_millis()).unwrap_or(u64::MAX)));
     settings.local_retention_bytes =
         take_label::<LocalRetentionBytes>(labels, format, |_| true).map(|bytes| field_limit(bytes.0));
+    settings.idempotency_window_ms = take_label::<IdempotencyWindow>(labels, format, |_| true)
+        .and_then(|window| u64::try_from(window.0.as_millis()).ok());
     let policy = take_label::<CleanupPolicy>(&mut settings.labels, format, |_| true);
     settings.set_cleanup_policy(match policy {
         None => v1::CleanupPolicy::Unspecified,
@@ -329,6 +334,9 @@ impl StreamSpec {
         }
         if let Some(bytes) = settings.local_retention_bytes.take() {
             LocalRetentionBytes(bytes.min(KAFKA_UNLIMITED)).set(&mut settings.labels);
+        }
+        if let Some(ms) = settings.idempotency_window_ms.take() {
+            IdempotencyWindow(Duration::from_millis(ms)).set(&mut settings.labels);
         }
         settings.set_cleanup_policy(v1::CleanupPolicy::Unspecified);
         if let Some(policy) = &self.cleanup_policy {

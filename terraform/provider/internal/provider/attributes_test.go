@@ -81,6 +81,7 @@ func groupCases(name string, more ...attributeCase) []attributeCase {
 		{name: "name", field: "group", config: always(strconv.Quote(name)), cluster: always(name)},
 		{name: "scope", config: stages{`"region"`, `"global"`}, cluster: stages{"GROUP_SCOPE_REGION", "GROUP_SCOPE_GLOBAL", "GROUP_SCOPE_REGION"}},
 		{name: "majority_lease", config: stages{"false", "true"}, cluster: stages{"", "true"}},
+		{name: "filter", config: stages{`"key == 'a'"`, `"key == 'b'"`}, cluster: stages{"key == 'a'", "key == 'b'"}},
 		{name: "start", config: stages{`"start"`, `"end"`}, local: true},
 		{name: "deletion_protection", config: stages{"true", "false"}, cluster: stages{"true", "", "true"}},
 	}...)
@@ -143,6 +144,7 @@ var resourceCases = slices.Concat(schemaCases, []resourceCase{
 		{name: "max_compaction_lag_ms", field: maxLagLabel, config: stages{"1", "7"}, cluster: stages{"1", "7"}},
 		{name: "local_retention_ms", field: localAgeLabel, config: stages{"0", "8"}, cluster: stages{"0", "8"}},
 		{name: "local_retention_bytes", field: localBytesLabel, config: stages{"0", "9"}, cluster: stages{"0", "9"}},
+		{name: "idempotency_window_ms", field: idempotencyLabel, config: stages{"1000", "60000"}, cluster: stages{"1000", "60000"}},
 	}},
 	{kind: "stream", label: "home", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
 		stream, err := c.fetchStream(ctx, "table", "home")

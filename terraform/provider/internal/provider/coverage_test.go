@@ -65,6 +65,7 @@ var exclusions = map[string]string{
 	"TieringService.GetTenantKeys":   "Live data: `meridian tenant keys`.",
 	"TieringService.ListBuckets":     "Live data: `meridian check`.",
 
+	"QueueService.ListScheduledEvents":    "Live data: `meridian queue show`.",
 	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
 	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",
 

@@ -52,8 +52,12 @@ func (m *groupModel) put(ctx context.Context, c *operation, before *groupModel, 
 		}
 		return m.update(ctx, c, &before.GroupFields, before.Scope.ValueString() == "global")
 	}
+	if err := c.checkFilter(ctx, m.Filter.ValueString()); err != nil {
+		return err
+	}
 	response, err := c.groups.CreateGroup(ctx, &v1.CreateGroupRequest{
 		Stream: m.ref(), Group: m.Name.ValueString(), Start: parseStart(m.Start.ValueString()), Scope: writeMessage(m, &v1.Group{}).GetScope(),
+		Filter: m.Filter.ValueString(),
 	})
 	if err != nil {
 		return err

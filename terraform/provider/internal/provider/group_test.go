@@ -186,6 +186,21 @@ func TestGroupStartAppliesOnlyOnCreation(t *testing.T) {
 	}
 }
 
+// The fake node lacks CheckFilter and UpdateGroup, so any attempt to change the filter fails.
+func TestFilterIsKeptIfUnmanagedAndRefusedByOlderNodes(t *testing.T) {
+	t.Parallel()
+	node := &fakeGroupNode{}
+	provider := node.serve(t)
+	refused := regexp.MustCompile(`(?s)support\s+CheckFilter`)
+	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
+		{Config: groupConfig(provider, `filter = "true"`), ExpectError: refused},
+		{Config: queueConfig(provider, `filter = "true"`), ExpectError: refused},
+		{Config: groupConfig(provider, ""), ConfigPlanChecks: expectAction(groupAddress, plancheck.ResourceActionCreate)},
+		{PreConfig: node.locked(func() { node.groups["billing"].Filter = "true" }),
+			Config: groupConfig(provider, ""), ConfigPlanChecks: expectAction(groupAddress, plancheck.ResourceActionNoop)},
+	}})
+}
+
 func TestQueueResetsRemovedSettingsAndKeepsUnmanagedOnes(t *testing.T) {
 	t.Parallel()
 	node := &fakeGroupNode{}

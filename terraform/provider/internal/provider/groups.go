@@ -32,6 +32,7 @@ type GroupFields struct {
 	DeletionProtection  types.Bool   `tfsdk:"deletion_protection"`
 	EffectiveProtection types.Bool   `tfsdk:"effective_deletion_protection"`
 	MajorityLease       types.Bool   `tfsdk:"majority_lease"`
+	Filter              types.String `tfsdk:"filter"`
 }
 
 // setScopeFrom copies the scope and the region from the cluster's response. A group that is global only because of its tenant's `survive`
@@ -48,6 +49,7 @@ func (p *GroupFields) setScopeFrom(group *v1.Group) {
 }
 
 func (p *GroupFields) setFrom(group *v1.Group) {
+	p.setFilterFrom(group, p.Scope.IsNull())
 	p.setScopeFrom(group)
 	refreshFlag(&p.MajorityLease, group.GetMajorityLease(), true)
 	p.EffectiveProtection = types.BoolValue(group.GetDeletionProtection())
@@ -75,8 +77,11 @@ func (p *GroupFields) readAs(ctx context.Context, c *operation, isQueue bool) (*
 	return group, err
 }
 
-// update changes the scope, the majority lease and the protection of an existing group or queue.
+// update changes the filter, the scope, the majority lease and the protection of an existing group or queue.
 func (p *GroupFields) update(ctx context.Context, c *operation, before *GroupFields, wasGlobal bool) error {
+	if err := p.updateFilter(ctx, c, before); err != nil {
+		return err
+	}
 	if p.Scope.ValueString() == "global" && !wasGlobal && !c.makeGlobal(ctx, p, c.diags) ||
 		!c.applyMajorityLease(ctx, before.MajorityLease.ValueBool(), p, c.diags) ||
 		!c.applyProtection(ctx, before.EffectiveProtection.ValueBool(), p, c.private, c.diags) {
@@ -123,6 +128,9 @@ func groupAttributes(kind string, attributes map[string]schema.Attribute) map[st
 		MarkdownDescription: "Whether the cluster refuses to delete the group or queue, and its stream. Always `false` while any node runs version 0.2.0 or older."}
 	attributes["majority_lease"] = schema.BoolAttribute{Optional: true,
 		MarkdownDescription: "Whether the " + kind + " stops in a region that is cut off from the majority. Requires the scope `global`, and three regions or witnesses. Defaults to `false`."}
+	attributes["filter"] = schema.StringAttribute{Optional: true,
+		MarkdownDescription: "CEL expression that selects the events to deliver. If it was never set here, the " + kind + " keeps its current filter. " +
+			"Removing it, or setting it to `\"\"`, removes the filter. A consumer group's filter can change only while the group has no members."}
 	return attributes
 }
 

@@ -139,6 +139,10 @@ func (m *queueModel) put(ctx context.Context, c *operation, before *queueModel, 
 }
 
 func (m *queueModel) create(ctx context.Context, c *operation, request *v1.PutQueueRequest) error {
+	request.Filter = m.Filter.ValueStringPointer()
+	if err := c.checkFilter(ctx, request.GetFilter()); err != nil {
+		return err
+	}
 	if err := c.setStart(ctx, request, parseStart(m.Start.ValueString())); err != nil {
 		return err
 	}

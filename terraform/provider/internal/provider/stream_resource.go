@@ -67,6 +67,7 @@ type streamModel struct {
 	MaxCompactionLagMs  types.Int64  `tfsdk:"max_compaction_lag_ms"`
 	LocalRetentionMs    types.Int64  `tfsdk:"local_retention_ms"`
 	LocalRetentionBytes types.Int64  `tfsdk:"local_retention_bytes"`
+	IdempotencyWindowMs types.Int64  `tfsdk:"idempotency_window_ms"`
 	DeletionProtection  types.Bool   `tfsdk:"deletion_protection"`
 	ID                  types.String `tfsdk:"id"`
 	CurrentHomeRegion   types.String `tfsdk:"current_home_region"`
@@ -130,6 +131,8 @@ func (*streamModel) schema() schema.Schema {
 				"Makes the stream tiered: how long uploaded events stay on the nodes' disks, in milliseconds."),
 			"local_retention_bytes": numberStoredAsLabel("local_retention_bytes", localBytesLabel,
 				"Makes the stream tiered: how many bytes of each lane stay on the nodes' disks."),
+			"idempotency_window_ms": numberStoredAsLabel("idempotency_window_ms", idempotencyLabel,
+				"How long idempotency keys are remembered, in milliseconds. From 1 s to 24 h, which is the default."),
 			"dead_letters_of": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{createOnly{}},
 				MarkdownDescription: "Makes a new stream follow the regions and priority of this stream, as a dead-letter stream does. Ignored once the stream exists."},
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),

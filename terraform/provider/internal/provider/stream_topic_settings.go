@@ -1,5 +1,5 @@
-// The attributes of meridian_stream that the cluster stores as labels: the message size, the cleanup policy, log compaction and local
-// retention. The provider reads and writes those labels, which nodes of every release accept.
+// The attributes of meridian_stream that the cluster stores as labels: the message size, the cleanup policy, log compaction, local
+// retention and the idempotency window. The provider reads and writes those labels, which nodes of every release accept.
 
 package provider
 
@@ -32,6 +32,7 @@ const (
 	maxLagLabel          = "kafka.max.compaction.lag.ms"
 	localAgeLabel        = "meridian.local-retention-ms"
 	localBytesLabel      = "meridian.local-retention-bytes"
+	idempotencyLabel     = "meridian.idempotency-window-ms"
 	// messageBytesLimit is the largest size limit that takes effect.
 	messageBytesLimit = 8 << 20
 )
@@ -143,6 +144,7 @@ func (m *streamModel) allTopicSettings() []topicSetting {
 		{"max_compaction_lag_ms", maxLagLabel, &m.MaxCompactionLagMs, parseAtLeast(1)},
 		{"local_retention_ms", localAgeLabel, &m.LocalRetentionMs, parseAtLeast(0)},
 		{"local_retention_bytes", localBytesLabel, &m.LocalRetentionBytes, parseAtLeast(0)},
+		{"idempotency_window_ms", idempotencyLabel, &m.IdempotencyWindowMs, parseAtLeast(1000)},
 	}
 }
 

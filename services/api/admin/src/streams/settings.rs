@@ -5,8 +5,9 @@ use std::time::Duration;
 use meridian_metadata::catalog::{Catalog, ShardPooling, StreamSettings};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::settings::{
-    CleanupPolicy, DeleteRetention, Labels, LocalRetention, LocalRetentionBytes, LogCompaction,
-    MaxCompactionLag, MaxMessageBytes, MinCompactionLag, Setting, SkipStalledAfter, TieringPolicy,
+    CleanupPolicy, DeleteRetention, IdempotencyWindow, Labels, LocalRetention, LocalRetentionBytes,
+    LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCompactionLag, Setting, SkipStalledAfter,
+    TieringPolicy,
 };
 use meridian_types::{RegionName, format_bytes, format_exact_duration, listed};
 use meridian_wire::{ApiError, Reason, v1};
@@ -80,6 +81,7 @@ fn validate_settings(
     MaxMessageBytes::validate(&settings.labels).map_err(invalid_argument)?;
     SkipStalledAfter::validate(&settings.labels).map_err(invalid_argument)?;
     LogCompaction::validate(&settings.labels).map_err(invalid_argument)?;
+    IdempotencyWindow::validate(&settings.labels).map_err(invalid_argument)?;
     ShardPooling::validate(&settings.labels).map_err(invalid_argument)?;
     check_local_retention(&settings).map_err(invalid_argument)?;
     Ok(settings.try_into()?)
@@ -122,6 +124,10 @@ fn store_settings_as_labels(settings: &mut v1::StreamSettings) -> Result<(), Api
         &mut settings.labels,
     )?;
     store_field(settings.local_retention_bytes.map(LocalRetentionBytes), &mut settings.labels)?;
+    store_field(
+        settings.idempotency_window_ms.map(Duration::from_millis).map(IdempotencyWindow),
+        &mut settings.labels,
+    )?;
     let (compact, delete) = match v1::CleanupPolicy::try_from(settings.cleanup_policy) {
         Ok(v1::CleanupPolicy::Unspecified) => return Ok(()),
         Ok(v1::CleanupPolicy::Delete) => (false, true),
@@ -253,6 +259,24 @@ mod tests {
         );
         assert!(validate(None, Some(10)).unwrap_err().contains("exceeds"));
         assert!(validate(Some(u64::MAX), None).unwrap_err().contains("expected 0 to"));
+    }
+
+    #[test]
+    fn idempotency_window_is_one_second_to_one_day() {
+        let validate = |label: &str, idempotency_window_ms| {
+            let labels = [(IdempotencyWindow::LABEL.to_owned(), label.to_owned())].into();
+            let settings =
+                v1::StreamSettings { partitions: 1, labels, idempotency_window_ms, ..Default::default() };
+            validate_settings(Some(settings), &[])
+                .ok()
+                .map(|settings| settings.labels[IdempotencyWindow::LABEL].clone())
+        };
+        assert_eq!(validate("1000", None).as_deref(), Some("1000"));
+        assert_eq!(validate("1000", Some(86_400_000)).as_deref(), Some("86400000"));
+        assert_eq!(
+            [validate("1h", None), validate("999", None), validate("1000", Some(86_400_001))],
+            [None, None, None]
+        );
     }
 
     #[test]

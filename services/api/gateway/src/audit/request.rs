@@ -70,6 +70,13 @@ pub(super) fn truncate_with_ellipsis(text: &str, max_chars: usize) -> String {
     }
 }
 
+/// Omits the expression, because it can quote events, and audit records reach all regions.
+fn add_filter_change(details: &mut Value, filter: Option<String>) {
+    if let Some(filter) = filter {
+        details["filter"] = if filter.is_empty() { "removed" } else { "set" }.into();
+    }
+}
+
 /// Adds the audit values that the proto method's `audit` option cannot express. Most methods have none.
 fn add_computed_audit_values(
     summary: &mut RequestSummary,
@@ -95,6 +102,10 @@ fn add_computed_audit_values(
             let scope = if request.scope() == v1::GroupScope::Global { "global" } else { "region" };
             details["scope"] = scope.into();
             details["start"] = start_position_to_json(request.start);
+            add_filter_change(details, Some(request.filter).filter(|filter| !filter.is_empty()));
+        }
+        "UpdateGroup" => {
+            add_filter_change(details, decode_message::<v1::UpdateGroupRequest>(message)?.filter)
         }
         "ResetGroup" => {
             details["to"] = start_position_to_json(decode_message::<v1::ResetGroupRequest>(message)?.to)
@@ -105,6 +116,7 @@ fn add_computed_audit_values(
                 Some(cursor) => json!({ "cursor": cursor_json(&cursor) }),
                 None => request.start_latest.then_some("latest").into(),
             };
+            add_filter_change(details, request.filter);
         }
         "MoveShard" => {
             let v1::MoveShardRequest { origin, number, .. } = decode_message(message)?;

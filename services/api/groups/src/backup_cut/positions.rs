@@ -47,7 +47,7 @@ pub(super) async fn read_groups(
         if !manager.gateway().can_see(&resource) || manager.check_stores_stream(stream).is_err() {
             continue;
         }
-        for GroupRecord { shard, stored_group } in current_records(&catalog, &id, &records) {
+        for GroupRecord { shard, mut stored_group } in current_records(&catalog, &id, &records) {
             let rows = rows_of_group(
                 positions.get(&shard).map(Vec::as_slice).unwrap_or_default(),
                 &id,
@@ -57,7 +57,9 @@ pub(super) async fn read_groups(
                 Box::pin(correct_stored_positions(manager, &id, &stored_group, shard.origin, rows)).await?;
             let mut state = v1::GroupState::default();
             add_committed_positions(&mut state, &id, &stored_group, &rows);
-            ContentReader::new(manager, id.stream).decrypt_notes(&mut state.notes).await?;
+            let mut content = ContentReader::new(manager, id.stream);
+            content.decrypt_filter(&mut stored_group.filter).await?;
+            content.decrypt_notes(&mut state.notes).await?;
             let (members, owners, start, first_retained) = Default::default();
             state.settings = Some(v1::StoredGroup { members, owners, start, first_retained, ..stored_group });
             let origin = catalog.domain_of(id.stream).map_or(shard.origin, |domain| domain.home);

@@ -2,6 +2,7 @@
 //! group's settings, and sends only `Get` requests to the real one.
 
 use bytes::Bytes;
+use meridian_coordination::group_filter::GroupFilter;
 use meridian_coordination::stored::GroupId;
 use meridian_gateway::gateway::dry_run::DryRun;
 use meridian_types::Cursor;
@@ -12,10 +13,12 @@ use v1::ask_group_response::Answer;
 use v1::consequence::Kind;
 
 use super::failover::{find_active_region, regional_group_exists_error};
+use super::filter::{CHANGE_FILTER_ACTION, check_filter_matches};
 use super::update::{
     check_lease_scope, check_name_unused_elsewhere, check_scope_change, protected_group_error,
 };
 use super::{active_in_other_region_error, check_scope_matches};
+use crate::content_keys::ContentReader;
 use crate::domain::is_covered;
 use crate::errors::{group_not_found_error, invalid_argument, not_a_queue_error, not_consumer_group_error};
 use crate::manager::GroupManager;
@@ -80,12 +83,15 @@ impl DryRunContext<'_> {
         let get = build_coordinator_request(self.id, Ask::Get(v1::GetGroupRequest::default()));
         let request = v1::AskGroupRequest { check_unused_for: action.to_owned(), ..get };
         match Box::pin(real.send_to_coordinator(self.id, request)).await {
-            Ok(Answer::Group(v1::CreateGroupResponse { group: Some(group), .. })) => Ok(Some(v1::Group {
-                members: Vec::new(),
-                partitions: Vec::new(),
-                committed: Vec::new(),
-                ..group
-            })),
+            Ok(Answer::Group(v1::CreateGroupResponse { group: Some(mut group), .. })) => {
+                Box::pin(ContentReader::new(real, self.id.stream).decrypt_filter(&mut group.filter)).await?;
+                Ok(Some(v1::Group {
+                    members: Vec::new(),
+                    partitions: Vec::new(),
+                    committed: Vec::new(),
+                    ..group
+                }))
+            }
             Err(error) if error.reason != Reason::GroupNotFound => Err(error),
             _ => Ok(None),
         }
@@ -112,7 +118,10 @@ impl DryRunContext<'_> {
         let existed = slot.is_some();
         let mut group = match (slot.take(), &operation) {
             (Some(group), _) => group,
-            (None, Some(Ask::Create(create))) => self.new_group(create.scope() == GroupScope::Global),
+            (None, Some(Ask::Create(create))) => v1::Group {
+                filter: create.filter.clone(),
+                ..self.new_group(create.scope() == GroupScope::Global)
+            },
             (None, Some(Ask::PutQueue(_))) => self.new_group(false),
             (None, _) => return Err(group_not_found_error(self.id)),
         };
@@ -125,6 +134,8 @@ impl DryRunContext<'_> {
             }
             Some(Ask::Create(create)) => {
                 self.check_create(&group, create.scope(), existed).await?;
+                let filter = GroupFilter::new(&group.filter, None);
+                check_filter_matches(self.id, &filter, &create.filter, Reason::GroupExists)?;
                 Answer::Group(v1::CreateGroupResponse { group: Some(group.clone()), existed })
             }
             Some(Ask::PutQueue(put)) => {
@@ -132,7 +143,9 @@ impl DryRunContext<'_> {
                     return Err(not_a_queue_error(self.id));
                 }
                 group.queue.clone_from(&put.settings);
-                Answer::PutQueue(v1::PutQueueResponse { settings: put.settings, existed })
+                group.filter = put.filter.unwrap_or(group.filter);
+                let filter = group.filter.clone();
+                Answer::PutQueue(v1::PutQueueResponse { settings: put.settings, existed, filter })
             }
             Some(Ask::Update(update)) => {
                 let before = group.clone();
@@ -204,8 +217,17 @@ impl DryRunContext<'_> {
             }
             group.set_scope(GroupScope::Global);
         }
-        if request.deletion_protection.is_some() || request.majority_lease.is_some() {
+        if request.deletion_protection.is_some()
+            || request.majority_lease.is_some()
+            || request.filter.is_some()
+        {
             self.check_active_here(group)?;
+        }
+        if let Some(filter) = request.filter.as_ref().filter(|filter| **filter != group.filter) {
+            if group.queue.is_none() {
+                self.read_real_group(CHANGE_FILTER_ACTION).await?;
+            }
+            group.filter.clone_from(filter);
         }
         group.deletion_protection = request.deletion_protection.unwrap_or(group.deletion_protection);
         group.majority_lease = request.majority_lease.unwrap_or(group.majority_lease);
@@ -233,6 +255,9 @@ impl DryRunContext<'_> {
             if was_on && !is_on {
                 report(Kind::GuaranteeWeakened, effect);
             }
+        }
+        if before.filter != after.filter && !after.filter.is_empty() {
+            report(Kind::GuaranteeWeakened, "skip the events that do not match its new filter");
         }
         if before.scope != after.scope {
             report(Kind::Irreversible, "become global, and cannot become regional again");

@@ -11,7 +11,9 @@ use meridian_coordination::subscription::{OriginFilter, Reader};
 use meridian_types::{Cursor, Hlc, Partition, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 
+use super::filter::check_member_filter;
 use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT, colocation};
+use crate::content_keys::find_filter_key;
 use crate::domain::wait_for_catalog;
 use crate::errors::{commit_error_to_api, group_not_found_error, invalid_argument, not_leader_error};
 use crate::lookup::{GroupRecord, wait_until_commits_applied};
@@ -34,10 +36,11 @@ impl GroupRequestContext<'_> {
     fn apply_heartbeat(
         &self,
         heartbeat: Heartbeat,
-        scope: v1::GroupScope,
-        origins: OriginFilter,
-        received_hlc: Hlc,
+        request: &v1::HeartbeatRequest,
     ) -> Result<HeartbeatOutcome, ApiError> {
+        let origins = OriginFilter::from_wire(&request.subscribed_origins);
+        // Leave room to increment the value.
+        let received_hlc = Hlc(request.received_hlc.min(u64::MAX - 1));
         let mut state = self.state()?;
         // Track departures even while the group is active elsewhere, because this region may take over soon.
         if !state.departed_members.accept_heartbeat(&heartbeat, Instant::now()) {
@@ -58,7 +61,9 @@ impl GroupRequestContext<'_> {
             // must choose the new group's start position.
             return Err(group_not_found_error(&self.id));
         }
-        let (group, existed) = self.get_or_create_group(&mut state, scope, Reason::InvalidArgument)?;
+        let (group, existed) =
+            self.get_or_create_group(&mut state, request.scope(), Reason::InvalidArgument)?;
+        check_member_filter(&self.id, &group.filter, request)?;
         if group.members.len() >= MAX_GROUP_MEMBERS
             && !heartbeat.is_leaving
             && !group.members.contains_key(&heartbeat.member_id)
@@ -98,16 +103,13 @@ impl GroupRequestContext<'_> {
         request: v1::HeartbeatRequest,
     ) -> Result<v1::HeartbeatResponse, ApiError> {
         let known_generation = request.generation;
-        let (scope, mut group_changed) = (request.scope(), self.group_cell.membership_changed.subscribe());
-        let origins = OriginFilter::from_wire(&request.subscribed_origins);
-        // Leave room to increment the value.
-        let received_hlc = Hlc(request.received_hlc.min(u64::MAX - 1));
-        let (heartbeat, wait) = parse_heartbeat(request);
+        let mut group_changed = self.group_cell.membership_changed.subscribe();
+        let (heartbeat, wait) = parse_heartbeat(&request);
         let (member, is_leaving, timeout) =
             (heartbeat.member_id.clone(), heartbeat.is_leaving, heartbeat.session_timeout);
         // With a short session, leave time for forwarding and confirming the response.
         let wait = if self.is_covered() { wait.min(timeout / 6) } else { wait };
-        let (is_new, is_global) = match self.apply_heartbeat(heartbeat, scope, origins, received_hlc)? {
+        let (is_new, is_global) = match self.apply_heartbeat(heartbeat, &request)? {
             HeartbeatOutcome::Standby(region) => {
                 if known_generation > 0 && !is_leaving {
                     let _ =
@@ -184,9 +186,12 @@ impl GroupRequestContext<'_> {
             return Ok(self.standby_response(self.region_name(region), timeout));
         }
         let positions = manager.scan_state_rows(self.id.positions_key_prefix(), shard).await?;
-        let group = Group::from_rows(&record.stored_group, &positions, Instant::now())
+        let mut group = Group::from_rows(&record.stored_group, &positions, Instant::now())
             .filter(|group| record.shard == shard && group.members.contains_key(request.member.as_str()))
             .ok_or_else(tenant_moving_error)?;
+        if let Some(key_id) = group.filter.missing_key_id() {
+            group.filter.decrypt(&Box::pin(find_filter_key(manager, &self.id, key_id)).await?);
+        }
         let has_standbys = group.is_global && !self.is_covered();
         if has_standbys {
             // Another region may have taken over during a gap in the lease since the member's last heartbeat.
@@ -281,6 +286,7 @@ impl GroupRequestContext<'_> {
             // request arrived.
             stream_partitions: group.partition_ownership.len() as u32,
             assignment_units: group.assignment_unit_count() as u32,
+            filter: group.filter.to_wire(),
         }
     }
 
@@ -313,15 +319,15 @@ fn heartbeat_interval_ms(session_timeout: Duration, is_global: bool) -> u64 {
 }
 
 /// Splits a request into the heartbeat and its long-poll timeout. The service has already validated the durations.
-fn parse_heartbeat(request: v1::HeartbeatRequest) -> (Heartbeat, Duration) {
+fn parse_heartbeat(request: &v1::HeartbeatRequest) -> (Heartbeat, Duration) {
     let requested_wait = Duration::from_millis(request.wait_ms);
     let heartbeat = Heartbeat {
-        member_id: request.member.into(),
-        instance_name: request.instance,
-        client_host: request.host,
+        member_id: request.member.as_str().into(),
+        instance_name: request.instance.clone(),
+        client_host: request.host.clone(),
         session_timeout: Duration::from_millis(request.session_timeout_ms),
         partitions_held: request.holds.iter().map(|held| Partition(held.partition)).collect(),
-        uncommitted_partitions: request.uncommitted_partitions.into_iter().map(Partition).collect(),
+        uncommitted_partitions: request.uncommitted_partitions.iter().copied().map(Partition).collect(),
         generation: request.generation,
         is_leaving: request.leaves,
     };

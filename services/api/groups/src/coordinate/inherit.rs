@@ -1,9 +1,10 @@
 //! Preserves a group's settings when its stream is deleted and created again. The new group inherits the old group's
-//! scope (regional or global) and work queue settings.
+//! scope (regional or global), filter and work queue settings.
 //!
 //! Members and workers refer to their stream by name, so their next request creates a group on the new stream. If that
 //! group had default settings, a global group would run in every region and an ordered queue would lose its order.
 
+use meridian_coordination::group_filter::GroupFilter;
 use meridian_coordination::queue::Queue;
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
@@ -54,6 +55,9 @@ impl GroupRequestContext<'_> {
         }
         let (group, _) = self.get_or_create_group(&mut state, previous_group.scope(), Reason::GroupExists)?;
         group.majority_lease = previous_group.majority_lease;
+        if group.filter.stored().is_empty() {
+            group.filter = GroupFilter::from_stored(&previous_group.filter);
+        }
         group.queue_settings = previous_group.queue.as_ref().map(QueueSettings::from_message);
         let queue = group
             .queue_settings

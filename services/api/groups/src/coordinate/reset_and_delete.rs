@@ -19,7 +19,7 @@ use crate::runtime::coordinator::{GroupState, QueueState};
 
 impl GroupRequestContext<'_> {
     /// Returns the group, or fails with GROUP_IN_USE if it has active members or workers.
-    fn require_unused_group<'a>(
+    pub(super) fn require_unused_group<'a>(
         &self,
         state: &'a mut GroupState,
         action: &str,
@@ -94,7 +94,7 @@ impl GroupRequestContext<'_> {
         let (previous_cursor, ticket) = {
             let mut state = self.state()?;
             let queue_cursor =
-                state.queue_state.as_ref().map(|queue_state| queue_state.queue.settled_cursor());
+                state.queue_state.as_ref().map(|queue_state| queue_state.queue.unfinished_cursor());
             if let Some(group) = state.group.as_ref().filter(|_| dry_run) {
                 return Ok(queue_cursor.unwrap_or_else(|| group.resume_cursor(|_| true)));
             }

@@ -189,6 +189,7 @@ impl GroupRequestContext<'_> {
                 id,
                 start_cursor,
                 first_retained: None,
+                requested_filter: None,
                 stream_name,
                 partition_count,
                 previous_partition_counts,

@@ -1,20 +1,24 @@
-//! Updates the scope, the deletion protection and the majority lease of a group or queue. One that becomes global keeps
-//! its positions and members.
+//! Updates the settings of a group or queue, and creates queues. A group that becomes global keeps its positions and
+//! members.
 
 use std::collections::BTreeMap;
 
 use meridian_coordination::group::Group;
+use meridian_coordination::queue::Queue;
+use meridian_coordination::queue_settings::{QueueSettings, resolve_queue_settings};
 use meridian_coordination::stored::GroupId;
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::super::errors::{group_not_found_error, invalid_argument};
+use super::super::errors::{group_not_found_error, invalid_argument, not_a_queue_error};
 use super::super::lookup::{GroupRecord, highest_group_term};
 use super::super::protection::disable_protection_hint;
 use super::failover::{apply_region_statuses, find_active_region, regional_group_exists_error};
+use super::filter::replace_filter;
 use super::{GroupRequestContext, active_in_other_region_error};
 use crate::manager::GroupManager;
 use crate::routing::RegionStatuses;
+use crate::runtime::coordinator::{GroupState, QueueState};
 
 impl GroupRequestContext<'_> {
     /// Handles `UpdateGroup`.
@@ -23,7 +27,10 @@ impl GroupRequestContext<'_> {
         request: &v1::UpdateGroupRequest,
     ) -> Result<v1::UpdateGroupResponse, ApiError> {
         let mut was_changed = self.set_scope(request.scope()).await?;
-        if request.deletion_protection.is_some() || request.majority_lease.is_some() {
+        if request.deletion_protection.is_some()
+            || request.majority_lease.is_some()
+            || request.filter.is_some()
+        {
             was_changed |= self.set_options(request).await?;
         }
         Ok(v1::UpdateGroupResponse { changed: was_changed })
@@ -64,7 +71,7 @@ impl GroupRequestContext<'_> {
         Ok(())
     }
 
-    /// Turns deletion protection and the majority lease on or off. Returns whether either changed.
+    /// Sets deletion protection, the majority lease and the filter. Returns whether any changed.
     async fn set_options(&self, request: &v1::UpdateGroupRequest) -> Result<bool, ApiError> {
         let (changed, ticket) = {
             let mut state = self.state()?;
@@ -75,8 +82,9 @@ impl GroupRequestContext<'_> {
             let protection = request.deletion_protection.unwrap_or(group.deletion_protection);
             let lease = request.majority_lease.unwrap_or(group.majority_lease);
             check_lease_scope(&self.id, lease, group.is_global)?;
-            let changed = (group.deletion_protection, group.majority_lease) != (protection, lease);
-            if changed {
+            let mut changed = (group.deletion_protection, group.majority_lease) != (protection, lease);
+            changed |= replace_filter(self, &mut state)?;
+            if changed && let Some(group) = &mut state.group {
                 (group.deletion_protection, group.majority_lease) = (protection, lease);
                 self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
             }
@@ -84,6 +92,60 @@ impl GroupRequestContext<'_> {
         };
         self.wait_until_write_committed(ticket).await?;
         Ok(changed)
+    }
+
+    /// Creates a work queue or updates its settings. If `requested_settings` is `None`, an existing queue keeps its
+    /// settings.
+    pub(super) async fn put_queue(
+        &self,
+        requested_settings: Option<v1::QueueSettings>,
+    ) -> Result<v1::PutQueueResponse, ApiError> {
+        let filter_of =
+            |state: &GroupState| state.group.as_ref().map(|group| group.filter.to_wire()).unwrap_or_default();
+        let has_requested_settings = requested_settings.is_some();
+        let settings =
+            resolve_queue_settings(requested_settings.unwrap_or_default(), &self.stream_name, &self.id.name)
+                .map_err(invalid_argument)?;
+        let is_new_group = self.state()?.group.is_none();
+        let group_start = if is_new_group {
+            Box::pin(self.manager.advance_to_retained_events(&self.start_cursor)).await?
+        } else {
+            self.start_cursor.clone()
+        };
+        let (existed, filter, ticket) = {
+            let mut state_guard = self.state()?;
+            let state = &mut *state_guard;
+            if let Some(region) = self.remote_active_region_name(state) {
+                return Err(active_in_other_region_error(&region));
+            }
+            if state.group.is_some() && state.queue_state.is_none() {
+                return Err(not_a_queue_error(&self.id));
+            }
+            if let Some(queue_state) = state.queue_state.as_ref().filter(|_| !has_requested_settings) {
+                let settings = Some(queue_state.queue.settings.to_message());
+                return Ok(v1::PutQueueResponse { settings, existed: true, filter: filter_of(state) });
+            }
+            let (group, existed) =
+                self.get_or_create_group(state, v1::GroupScope::Unspecified, Reason::InvalidArgument)?;
+            if !existed {
+                group.start_cursor = group_start;
+            }
+            let queue_settings = QueueSettings::from_message(&settings);
+            let (term, group_start) = (group.term, group.start_cursor.clone());
+            group.queue_settings = Some(queue_settings.clone());
+            match &mut state.queue_state {
+                Some(queue_state) => queue_state.queue.set_settings(queue_settings),
+                None => {
+                    state.queue_state = Some(QueueState::new(Queue::new(queue_settings, term, group_start)))
+                }
+            }
+            replace_filter(self, state)?;
+            self.coordinator.persist_group(&self.id, state, &self.group_cell);
+            (existed, filter_of(state), state.last_write_ticket)
+        };
+        self.group_cell.waiting_workers.notify_one();
+        self.wait_until_write_committed(ticket).await?;
+        Ok(v1::PutQueueResponse { settings: Some(settings), existed, filter })
     }
 
     /// Rejects the deletion of a protected group.

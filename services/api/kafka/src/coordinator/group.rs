@@ -737,15 +737,18 @@ async fn run_proxy_member<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMemb
                 drop(live_group);
                 tracing::debug!(stream = %proxy.stream_name, %error, "failed to register a Kafka consumer group with the stream's group coordinator");
                 let reason = match error.reason {
-                    // `InvalidArgument` means that the native group with this name is a work queue, not a consumer
-                    // group.
+                    // `InvalidArgument` means that the native group with this name is a work queue, or has a filter.
                     Reason::InvalidArgument => ResponseError::InconsistentGroupProtocol,
                     _ => error_codes::to_kafka_group_error(&error),
                 };
                 // Record the rejection only if the proxy has not joined. A joined proxy keeps its partitions until its
                 // session times out.
                 if !matches!(proxy.status(), ProxyMemberStatus::Joined { .. }) {
-                    proxy.set_status(&session, ProxyMemberStatus::Rejected(reason));
+                    let status = ProxyMemberStatus::Rejected(reason);
+                    if error.reason == Reason::InvalidArgument && proxy.status() != status {
+                        tracing::warn!(stream = %proxy.stream_name, "rejected a Kafka consumer: {}", error.message);
+                    }
+                    proxy.set_status(&session, status);
                 }
                 // Use the next member's credentials for the retry, because the current member may have lost its
                 // permission.

@@ -141,6 +141,9 @@ async fn handle_heartbeat<C: Caller>(
         ResponseError::InconsistentGroupProtocol => invalid_request_error(routing::MIXED_GROUP_MESSAGE),
         error => error.into(),
     })?;
+    Box::pin(super::filtered::check_no_filter(session, &name, &context))
+        .await
+        .map_err(|_| invalid_request_error(super::filtered::FILTERED_GROUP_MESSAGE))?;
     let caller = session.caller();
     let (mut topics, mut readable_topics) = (Vec::new(), HashSet::new());
     for name in all_topics {

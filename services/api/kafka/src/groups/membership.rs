@@ -155,6 +155,7 @@ async fn handle_join<C: Caller>(
     let mut context =
         permissions::authorize_member(session, &name, &join_request.identity.member_id, &topics).await?;
     routing::check_member_streams(session, &name, &context)?;
+    Box::pin(super::filtered::check_no_filter(session, &name, &context)).await?;
     if *join_request.protocol_type != *CONSUMER_PROTOCOL_TYPE {
         context.attributes.insert(MemberAttribute::Protocol(join_request.protocol_type.clone()));
     }

@@ -9,6 +9,7 @@ mod commit;
 mod consumer;
 mod delete;
 mod fetch;
+mod filtered;
 mod find_coordinator;
 mod lists;
 mod membership;

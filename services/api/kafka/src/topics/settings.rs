@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use meridian_batch::Codec;
 use meridian_types::limits::message_bytes;
 use meridian_types::settings::{
-    CleanupPolicy, CompactionPolicy, LogCompaction, MaxCompactionLag, MaxMessageBytes, Setting as _,
+    CleanupPolicy, CompactionPolicy, IdempotencyWindow, LogCompaction, MaxCompactionLag, MaxMessageBytes,
+    Setting as _,
 };
 use meridian_wire::v1;
 
@@ -86,8 +87,10 @@ const TIMESTAMP_BEFORE_MAX_KEY: &str = "message.timestamp.before.max.ms";
 const TIMESTAMP_AFTER_MAX_KEY: &str = "message.timestamp.after.max.ms";
 const TIMESTAMP_DIFFERENCE_MAX_KEY: &str = "message.timestamp.difference.max.ms";
 const MAX_COMPACTION_LAG_KEY: &str = "max.compaction.lag.ms";
-/// Meridian's own key, whose label has no prefix.
 const LOG_COMPACTION_KEY: &str = LogCompaction::LABEL;
+const IDEMPOTENCY_WINDOW_KEY: &str = IdempotencyWindow::LABEL;
+/// Meridian's own keys, whose labels have no prefix.
+const MERIDIAN_KEYS: [&str; 2] = [IDEMPOTENCY_WINDOW_KEY, LOG_COMPACTION_KEY];
 /// Kafka's value for "no limit".
 const UNLIMITED_CONFIG_VALUE: &str = "9223372036854775807";
 /// Kafka's default `max.message.bytes`: a batch with one event of about 1 MiB, which every stream accepts.
@@ -149,6 +152,13 @@ const CONFIG_DEFS: &[ConfigDef] = &[
         Some(DEFAULT_MAX_MESSAGE_BYTES),
         "Maximum batch size in bytes, capped at 8 MiB. If this is unset, a batch larger than the default \
          is accepted as long as none of its events exceeds 1 MiB.",
+    ),
+    define_config(
+        IDEMPOTENCY_WINDOW_KEY,
+        ConfigType::Long,
+        None,
+        "Time in milliseconds that the idempotency keys of native and HTTP publishers are remembered. Defaults to \
+         86400000, the maximum.",
     ),
     define_config(
         LOG_COMPACTION_KEY,
@@ -268,7 +278,7 @@ fn config_def_of_label(key: &str) -> Option<&'static ConfigDef> {
 }
 
 fn label_of_config(name: &str) -> String {
-    if name == LOG_COMPACTION_KEY { name.to_owned() } else { format!("{KAFKA_CONFIG_LABEL_PREFIX}{name}") }
+    if MERIDIAN_KEYS.contains(&name) { name.to_owned() } else { format!("{KAFKA_CONFIG_LABEL_PREFIX}{name}") }
 }
 
 fn validate_config_value(name: &str, value: &str) -> Result<(), String> {
@@ -298,6 +308,7 @@ fn validate_config_value(name: &str, value: &str) -> Result<(), String> {
         }
         MAX_COMPACTION_LAG_KEY => value.parse::<MaxCompactionLag>().map(drop).or_else(invalid_value_error),
         LOG_COMPACTION_KEY => value.parse::<LogCompaction>().map(drop).or_else(invalid_value_error),
+        IDEMPOTENCY_WINDOW_KEY => value.parse::<IdempotencyWindow>().map(drop).or_else(invalid_value_error),
         MIN_INSYNC_REPLICAS_KEY if !(1..=MIN_INSYNC_REPLICAS_LIMIT).contains(&numeric_value) => {
             invalid_value_error(&format!(
                 "expected 1 to {MIN_INSYNC_REPLICAS_LIMIT}. An event is acknowledged once a majority of its \
@@ -374,10 +385,13 @@ pub(super) fn read_topic_configs(settings: &v1::StreamSettings) -> ConfigValues 
     configs
 }
 
-/// Returns the values that survive a non-incremental AlterConfigs request. Kafka's tools do not know Meridian's own key,
+/// Returns the values that survive a non-incremental AlterConfigs request. Kafka's tools do not know Meridian's own keys,
 /// and dropping an opt-out would delete events.
 pub(super) fn configs_after_reset(settings: &v1::StreamSettings) -> ConfigValues {
-    read_topic_configs(settings).into_iter().filter(|(name, _)| name == LOG_COMPACTION_KEY).collect()
+    read_topic_configs(settings)
+        .into_iter()
+        .filter(|(name, _)| MERIDIAN_KEYS.contains(&name.as_str()))
+        .collect()
 }
 
 /// Replaces the topic configuration in `settings` with `configs`.

@@ -82,6 +82,14 @@ fn only_an_explicit_deletion_drops_an_opt_out() {
 }
 
 #[test]
+fn idempotency_window_is_validated_and_survives_a_reset() {
+    let settings = settings_with(&[(IDEMPOTENCY_WINDOW_KEY, "5000")]).unwrap();
+    assert_eq!(IdempotencyWindow::get(&settings.labels).map(|window| window.0.as_secs()), Some(5));
+    assert_eq!(configs_after_reset(&settings), configs(&[(IDEMPOTENCY_WINDOW_KEY, "5000")]));
+    assert!(settings_with(&[(IDEMPOTENCY_WINDOW_KEY, "5")]).unwrap_err().contains("1 second to 24 hours"));
+}
+
+#[test]
 fn becoming_compact_only_removes_regional_retention() {
     for (old, new, is_removed) in
         [("delete", "compact", true), ("compact", "compact", false), ("delete", "compact,delete", false)]

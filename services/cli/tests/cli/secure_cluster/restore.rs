@@ -250,6 +250,37 @@ fn restores_group_and_queue_positions_of_all_regions() {
 }
 
 #[test]
+fn filters_and_idempotency_window_are_set_restored_and_removed() {
+    let (user, _dev) = start_dev_cluster();
+    let run = |line: &str| user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
+    let filters = |stream: &str| {
+        [("group", "billing"), ("queue", "mails")].map(|(kind, name)| {
+            parse_json(&run(&format!("{kind} show {stream} {name} --json")))["filter"].clone()
+        })
+    };
+    run("stream create orders --partitions 1 --idempotency-window 10m");
+    run("group create orders billing --filter value.n>1 --dry-run");
+    assert!(
+        user.run_err(&format!("group create orders billing --filter value.n> {US_TARGET_ARGS}"))
+            .contains("invalid filter")
+    );
+    run("group create orders billing --filter value.n>2");
+    run("queue create orders mails --filter value.n>3");
+    assert!(run("queue create orders mails --max-tries 2").contains("filter:       value.n>3"));
+    run("queue update orders mails --filter value.n>4 --yes");
+    publish_keys(&user, 0..1, "\"a\"", US_TARGET_ARGS);
+
+    run("backup create backups");
+    run("backup restore backups --stream orders --as again");
+    assert_eq!(filters("again"), ["value.n>2", "value.n>4"]);
+    assert_eq!(parse_json(&run("stream show again --json"))["idempotency_window_ms"], 600_000);
+
+    run("group update again billing --remove-filter");
+    run("queue update again mails --remove-filter");
+    assert_eq!(filters("again"), [Value::Null, Value::Null]);
+}
+
+#[test]
 fn restored_groups_keep_their_gaps_and_flag_restored_events() {
     let (user, _dev) = start_dev_cluster();
     let run = |line: &str| user.run_ok(&format!("{line} {US_TARGET_ARGS}"));

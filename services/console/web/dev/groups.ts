@@ -69,7 +69,14 @@ groups.set('mails', {
     orderedByKey: true,
     retryAfterMs: 1000n,
   }),
-  queueCounts: create(QueueCountsSchema, { leased: 12n, delayed: 3n, behindKeys: 7n, dead: 2n, lost: 1n }),
+  queueCounts: create(QueueCountsSchema, {
+    leased: 12n,
+    delayed: 3n,
+    behindKeys: 7n,
+    scheduled: 4n,
+    dead: 2n,
+    lost: 1n,
+  }),
 });
 
 function requireGroup(group: string): Group {
@@ -119,6 +126,12 @@ export const groupStatsCalls: Partial<ServiceImpl<typeof StatsService>> = {
 
 export const groupCalls: Partial<ServiceImpl<typeof GroupService>> = {
   getGroup: ({ group }) => ({ group: requireGroup(group) }),
+  checkFilter: () => ({}),
+  updateGroup: ({ group, filter }) => {
+    const stored = requireGroup(group);
+    stored.filter = filter ?? stored.filter;
+    return {};
+  },
   createGroup: ({ group, scope }) => {
     const existing = groups.get(group);
     const stored = existing ?? fakeGroup({ group, members: 0, scope, shrinks: false });
@@ -155,6 +168,13 @@ export const queueCalls: Partial<ServiceImpl<typeof QueueService>> = {
     reason: 'no such customer',
     behind: 3n,
     behindLane: { partition: 1, origin: { region: 1, incarnation: 1 } },
+  }),
+  listScheduledEvents: ({ group }) => ({
+    events: Array.from({ length: Number(requireGroup(group).queueCounts?.scheduled ?? 0) }, (_, index) => ({
+      lane: { partition: index, origin: { region: 1, incarnation: 1 } },
+      offset: BigInt(17 * index),
+      deliverAtMs: BigInt(NOW + 3_600_000 * 4 ** index),
+    })),
   }),
   redrive: ({ group, maxEvents }) => {
     const queue = requireGroup(group);

@@ -8,6 +8,7 @@ import { type Group, GroupScope } from '../gen/meridian/v1/groups_pb';
 import { GroupHealth } from '../gen/meridian/v1/stats_pb';
 import type { StreamRef } from '../streams/events/subscription';
 import { escapeInvisible } from '../streams/events/text';
+import { GroupFilterDialog } from '../streams/filters/filter-dialogs';
 import { DeleteGroupDialog, ResetGroupDialog } from '../streams/groups/group-dialogs';
 import { kindOf } from '../streams/groups/groups';
 import { QueueSettingsDialog, RedriveDialog } from '../streams/groups/queue-dialogs';
@@ -19,11 +20,12 @@ import { Icon } from '../ui/icon';
 import { EmptyState, Page } from '../ui/page';
 import { StaleDataNotice } from '../ui/stale-data-notice';
 import { DeadLettersPanel } from './dead-letters-panel';
-import { MembersPanel, PartitionsPanel, QueueSettingsPanel } from './group-panels';
+import { FilterPanel, MembersPanel, PartitionsPanel, QueueSettingsPanel } from './group-panels';
 import { GroupSummary } from './group-summary';
 import { stallAdvice, stallReason } from './health';
 import { HealthBadge } from './health-badge';
 import { LagPanel } from './lag-panel';
+import { ScheduledPanel } from './scheduled-panel';
 import type { GroupSearch } from './search';
 import { useGroup } from './use-group';
 
@@ -75,6 +77,7 @@ export function GroupPage() {
             <span className="row">
               {group.queue && button('redrive', 'Retry dead letters…')}
               {group.queue && button('settings', 'Settings…')}
+              {button('filter', 'Filter…')}
               {button('reset', 'Reset…')}
               {button('delete', `Delete ${kindOf(group)}…`, 'destructive')}
             </span>
@@ -111,6 +114,7 @@ export function GroupPage() {
       {figures && region !== undefined && (
         <>
           <GroupSummary figures={figures} />
+          {group?.filter && <FilterPanel filter={group.filter} />}
           {counts && (
             <DeadLettersPanel
               key={`${stream}/${name}/${region}`}
@@ -121,6 +125,9 @@ export function GroupPage() {
               selected={search.letter}
               onClose={() => change({ letter: undefined })}
             />
+          )}
+          {counts && counts.scheduled > 0n && group && !isRemote && (
+            <ScheduledPanel source={source} queue={name} total={counts.scheduled} />
           )}
           <LagPanel source={source} group={name} region={region} />
         </>
@@ -172,6 +179,7 @@ interface GroupDialogProps {
 function GroupDialog({ action, group, onDeleted, ...props }: GroupDialogProps) {
   if (action === 'reset') return <ResetGroupDialog {...props} group={group} />;
   if (action === 'delete') return <DeleteGroupDialog {...props} group={group} onDeleted={onDeleted} />;
+  if (action === 'filter') return <GroupFilterDialog {...props} group={group} />;
   if (group.queue === undefined) return null;
   if (action === 'settings')
     return <QueueSettingsDialog {...props} name={group.group} settings={group.queue} />;

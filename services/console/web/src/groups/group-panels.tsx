@@ -6,7 +6,7 @@ import { ClusterService } from '../gen/meridian/v1/cluster_pb';
 import type { Group } from '../gen/meridian/v1/groups_pb';
 import type { QueueSettings } from '../gen/meridian/v1/queues_pb';
 import type { StreamRef } from '../streams/events/subscription';
-import { escapeInvisible } from '../streams/events/text';
+import { escapeInvisible, escapeMultiline } from '../streams/events/text';
 import {
   formatConsumerLag,
   formatOldestAge,
@@ -123,6 +123,19 @@ export function PartitionsPanel({ source, group, node }: PartitionsPanelProps) {
         defaultSort="partition"
         onSort={setSort}
       />
+    </Panel>
+  );
+}
+
+export function FilterPanel({ filter }: { filter: string }) {
+  return (
+    <Panel title="Filter">
+      <pre className="wrap" dir="ltr">
+        {escapeMultiline(filter)}
+      </pre>
+      <p className="muted">
+        Only matching events are delivered. The lag includes events that have not been tested yet.
+      </p>
     </Panel>
   );
 }

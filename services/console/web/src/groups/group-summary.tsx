@@ -38,6 +38,9 @@ export function GroupSummary({ figures }: { figures: Group | GroupStats }) {
           >
             {formatCount(counts.delayed)}
           </Figure>
+          <Figure name="Scheduled" note="not due yet">
+            {formatCount(counts.scheduled)}
+          </Figure>
           <Figure
             name="Dead letters"
             note={counts.redriven > 0n && `${formatCount(counts.redriven)} being retried`}

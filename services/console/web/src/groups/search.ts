@@ -33,7 +33,7 @@ export function parseGroupList(search: Search): GroupFilters & { tenant?: string
   return { ...parseGroupFilters(search), tenant: textParam(search.tenant) };
 }
 
-const ACTIONS = ['reset', 'delete', 'settings', 'redrive'] as const;
+const ACTIONS = ['reset', 'delete', 'settings', 'redrive', 'filter'] as const;
 
 export interface GroupSearch {
   /** The group's region. Defaults to the region of the node that serves the console. */

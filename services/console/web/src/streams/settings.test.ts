@@ -1,6 +1,13 @@
 import { expect, test } from 'vitest';
 import { formatCommand } from '../text/command';
-import { createArgs, labelsText, parseLabels, updateArgs } from './settings';
+import { createArgs, describeIdempotencyWindow, labelsText, parseLabels, updateArgs } from './settings';
+
+test('describes the idempotency window that applies', () => {
+  const describe = (label: string) => describeIdempotencyWindow({ 'meridian.idempotency-window-ms': label });
+  expect(['600000', '86400000'].map(describe)).toEqual(['10 min', '1 d']);
+  expect(describeIdempotencyWindow({})).toBe('1 d (default)');
+  for (const invalid of ['999', '86400001', '1e4', '']) expect(describe(invalid)).toBe('1 d (default)');
+});
 
 test('parses one label per line', () => {
   expect(parseLabels(' team = a=b \n\n__proto__=x\nempty=')).toEqual(

@@ -1,6 +1,7 @@
 // Parses labels, and builds the commands that create and update a stream.
 
 import type { StreamSettings } from '../gen/meridian/v1/streams_pb';
+import { formatDuration } from '../text/format';
 import { minRegionsArgs } from './min-regions';
 import { overrideArgs, type RetentionSettings } from './region-retention';
 import { retentionArgs } from './retention';
@@ -8,6 +9,18 @@ import { retentionArgs } from './retention';
 export type Labels = Readonly<Record<string, string>>;
 /** A stream's retention and acknowledgement settings. */
 type Guarantees = RetentionSettings & Partial<Pick<StreamSettings, 'minRegions'>>;
+
+const IDEMPOTENCY_WINDOW_LABEL = 'meridian.idempotency-window-ms';
+const MIN_IDEMPOTENCY_WINDOW_MS = 1000;
+const MAX_IDEMPOTENCY_WINDOW_MS = 86_400_000;
+
+/** Like a node, treats an invalid label as absent. */
+export function describeIdempotencyWindow(labels: Labels): string {
+  const label = labels[IDEMPOTENCY_WINDOW_LABEL] ?? '';
+  const ms = /^\+?\d+$/.test(label) ? Number(label) : 0;
+  const isValid = ms >= MIN_IDEMPOTENCY_WINDOW_MS && ms <= MAX_IDEMPOTENCY_WINDOW_MS;
+  return isValid ? formatDuration(ms) : `${formatDuration(MAX_IDEMPOTENCY_WINDOW_MS)} (default)`;
+}
 
 /** Parses one KEY=VALUE per line. Returns the labels or an error message. */
 export function parseLabels(text: string): Labels | string {

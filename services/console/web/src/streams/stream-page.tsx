@@ -24,6 +24,7 @@ import { formatRetention } from './retention';
 import { RetentionPanel } from './retention-status/retention-panel';
 import { ClientsPanel } from './schemas/clients-panel';
 import { ContractPanel } from './schemas/contract-panel';
+import { describeIdempotencyWindow } from './settings';
 import { StreamFrame } from './stream-frame';
 import { TieringPanel } from './tiering-panel';
 import { StreamFigures, TrafficPanel } from './traffic';
@@ -86,6 +87,7 @@ function Settings({ stream }: { stream: Stream }) {
             ([region, own]) => [`Retention in ${region}`, formatRetention(own, true)] as const,
           ),
           ['Acknowledgement', describeMinRegions(settings?.minRegions)],
+          ['Idempotency window', describeIdempotencyWindow(settings?.labels ?? {})],
           ['Created', <Time key="created" at={createdAtMs} showUtc />],
           ['Tenant', name?.tenant],
           ['Stream ID', String(id)],

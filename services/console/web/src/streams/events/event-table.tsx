@@ -141,7 +141,7 @@ interface PreviewProps {
   highlight?: RegExp | undefined;
 }
 
-function Preview({ decoder, event, part, highlight }: PreviewProps) {
+export function Preview({ decoder, event, part, highlight }: PreviewProps) {
   const { json, error } = useDecoded(decoder, event, part) ?? {};
   const bytes = useMemo(() => (json ? new TextEncoder().encode(json) : event[part]), [json, event, part]);
   if (bytes === undefined) return <span className="muted">none</span>;

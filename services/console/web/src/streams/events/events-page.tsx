@@ -1,6 +1,7 @@
 import { getRouteApi, useRouter } from '@tanstack/react-router';
 import { useCallback, useState } from 'react';
 import type { Stream } from '../../gen/meridian/v1/streams_pb';
+import { PreviewFilterDialog } from '../filters/filter-dialogs';
 import { formatPosition } from '../groups/queued-event';
 import { type Origins, useOrigins } from '../origins';
 import { StreamFrame } from '../stream-frame';
@@ -85,7 +86,11 @@ function Events({ source, stream, origins }: { source: StreamRef; stream: Stream
         decoders={decoder.choice}
         onSearch={search}
         onDecoderChange={(part, name) => change({ [`${part}Decoder`]: decoderParam(name) })}
+        onPreviewFilter={() => change({ previewFilter: true })}
       />
+      {params.previewFilter && (
+        <PreviewFilterDialog source={source} onClose={() => change({ previewFilter: undefined })} />
+      )}
       {isEmptyQuery(query) ? (
         <TailView
           key={JSON.stringify([from, restarts])}

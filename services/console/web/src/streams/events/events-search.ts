@@ -1,6 +1,6 @@
 // URL search parameters of the Events page, including those of a search and of a link to one event.
 
-import { positiveIntParam, textParam } from '../../text/search-params';
+import { flagParam, positiveIntParam, textParam } from '../../text/search-params';
 import { type EventsSearch, parseEvents } from '../search';
 import { type DecoderName, decoderParam } from './decoders';
 import { parseQuery, type SearchQuery } from './search-query';
@@ -12,6 +12,8 @@ export interface EventsPageSearch extends EventsSearch, SearchQuery {
   streamId?: number | undefined;
   keyDecoder?: DecoderName | undefined;
   valueDecoder?: DecoderName | undefined;
+  /** Whether the dialog that previews a filter is open. */
+  previewFilter?: true | undefined;
 }
 
 export function parseEventsPage(search: Record<string, unknown>): EventsPageSearch {
@@ -30,5 +32,6 @@ export function parseEventsPage(search: Record<string, unknown>): EventsPageSear
     streamId: positiveIntParam(search.streamId),
     keyDecoder: decoderParam(search.keyDecoder),
     valueDecoder: decoderParam(search.valueDecoder),
+    previewFilter: flagParam(search.previewFilter),
   };
 }

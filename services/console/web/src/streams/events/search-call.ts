@@ -14,6 +14,8 @@ import { sleep } from './subscription';
 const FOLLOW_INTERVAL_MS = 2000;
 const DECODERS_UNSUPPORTED =
   'Cannot search with a key or value decoder: a node runs a release older than 0.4.0. Upgrade all nodes.';
+const FILTERS_UNSUPPORTED =
+  'Cannot apply a filter: a node runs a release older than 0.4.0. Upgrade all nodes.';
 
 export type SearchUpdate =
   | SearchEventsResponse['response']
@@ -48,6 +50,9 @@ export async function runSearch(
             (request.keyDecoder || request.valueDecoder)
           ) {
             throw new ConnectError(DECODERS_UNSUPPORTED, Code.FailedPrecondition);
+          }
+          if (request.filter && !response.value.filtered) {
+            throw new ConnectError(FILTERS_UNSUPPORTED, Code.FailedPrecondition);
           }
           ({ cursor, end } = response.value);
         }

@@ -72,9 +72,11 @@ interface SearchFormProps {
   onSearch: (query: SearchQuery) => void;
   /** A decoder applies at once, because it also changes how events are shown. */
   onDecoderChange: (part: EventPart, name: DecoderName) => void;
+  onPreviewFilter: () => void;
 }
 
-export function SearchForm({ query, partitions, decoders, onSearch, onDecoderChange }: SearchFormProps) {
+export function SearchForm(props: SearchFormProps) {
+  const { query, partitions, decoders, onSearch, onDecoderChange, onPreviewFilter } = props;
   // Remounting the form for each search would lose the focus.
   const queryKey = JSON.stringify(query);
   const [edited, setEdited] = useState({ queryKey, draft: toDraft(query) });
@@ -155,6 +157,9 @@ export function SearchForm({ query, partitions, decoders, onSearch, onDecoderCha
           />
         ))}
         <span className="row to-end">
+          <button type="button" onClick={onPreviewFilter}>
+            Preview filter…
+          </button>
           {!isEmptyQuery(query) && (
             <button type="button" onClick={() => onSearch(parseQuery({}))}>
               Clear search

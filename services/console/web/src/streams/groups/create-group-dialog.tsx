@@ -7,6 +7,7 @@ import { ResultFooter } from '../../ui/result-footer';
 import { TextField } from '../../ui/text-field';
 import { FromField } from '../events/from-field';
 import type { StreamRef } from '../events/subscription';
+import { FilterField, useFilterInput } from '../filters/filter-field';
 import { useTenantArgs } from '../tenants';
 import { SCOPES, type Scope, scopeText, startOf, toAbsolutePosition } from './groups';
 import { GROUP_START_PRESETS } from './start-presets';
@@ -24,10 +25,11 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
   const [from, setFrom] = useState('start');
   const [scope, setScope] = useState<Scope>('region');
   const [existing, setExisting] = useState<Group>();
+  const filterInput = useFilterInput();
   const tenantArgs = useTenantArgs(source.tenant);
   const position = useMemo(() => toAbsolutePosition(from, Date.now()), [from]);
   const start = position === undefined ? undefined : startOf(position);
-  const isReady = name !== '' && position !== undefined;
+  const isReady = name !== '' && position !== undefined && filterInput.isAccepted;
   if (existing !== undefined) {
     return (
       <Dialog title={`Group ${existing.group} already exists`} onClose={onClose}>
@@ -42,12 +44,31 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
       verb="Create"
       command={
         isReady
-          ? ['group', 'create', source.stream, name, '--from', position, '--scope', scope, ...tenantArgs]
+          ? [
+              'group',
+              'create',
+              source.stream,
+              name,
+              '--from',
+              position,
+              '--scope',
+              scope,
+              ...filterInput.args,
+              ...tenantArgs,
+            ]
           : undefined
       }
       isReady={isReady}
       method={GroupService.method.createGroup}
-      request={start && { stream: { ...source }, group: name, start, scope: SCOPES[scope] }}
+      request={
+        start && {
+          stream: { ...source },
+          group: name,
+          start,
+          scope: SCOPES[scope],
+          filter: filterInput.filter,
+        }
+      }
       onSuccess={({ existed, group }) =>
         existed && group !== undefined ? setExisting(group) : onCreated(name)
       }
@@ -77,6 +98,7 @@ export function CreateGroupDialog({ source, onCreated, onClose }: CreateGroupDia
         choices={(Object.keys(SCOPES) as Scope[]).map((entry) => [entry, scopeText(SCOPES[entry])])}
         onChange={setScope}
       />
+      <FilterField source={source} input={filterInput} />
     </ActionDialog>
   );
 }

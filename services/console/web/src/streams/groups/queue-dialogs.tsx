@@ -8,6 +8,7 @@ import { Dialog } from '../../ui/dialog';
 import { ResultFooter } from '../../ui/result-footer';
 import { TextField } from '../../ui/text-field';
 import type { StreamRef } from '../events/subscription';
+import { FilterField, useFilterInput } from '../filters/filter-field';
 import { useTenantArgs } from '../tenants';
 import { QueueFields } from './queue-fields';
 import {
@@ -37,6 +38,7 @@ export function CreateQueueDialog({ source, onCreated, onClose }: CreateQueueDia
   const [name, setName] = useState('');
   const [from, setFrom] = useState<'start' | 'end'>('start');
   const [form, setForm] = useState(DEFAULT_QUEUE_FORM);
+  const filterInput = useFilterInput();
   const tenantArgs = useTenantArgs(source.tenant);
   // Creating a queue that exists would replace its settings.
   const existing = useRpcQuery(
@@ -49,7 +51,7 @@ export function CreateQueueDialog({ source, onCreated, onClose }: CreateQueueDia
     ? 'A group or queue with this name already exists on this stream.'
     : existing.apiError?.message;
   const error = isFree ? undefined : lookupError;
-  const isReady = isFree && Object.keys(formErrors(form)).length === 0;
+  const isReady = isFree && filterInput.isAccepted && Object.keys(formErrors(form)).length === 0;
   return (
     <ActionDialog
       title="Create work queue"
@@ -64,6 +66,7 @@ export function CreateQueueDialog({ source, onCreated, onClose }: CreateQueueDia
               '--from',
               from,
               ...settingsArgs(DEFAULT_QUEUE_FORM, form),
+              ...filterInput.args,
               ...tenantArgs,
             ]
           : undefined
@@ -75,6 +78,7 @@ export function CreateQueueDialog({ source, onCreated, onClose }: CreateQueueDia
         group: name,
         settings: settingsOf(form),
         startLatest: from === 'end',
+        filter: filterInput.filter || undefined,
       }}
       onSuccess={() => onCreated(name)}
       onClose={onClose}
@@ -98,6 +102,7 @@ export function CreateQueueDialog({ source, onCreated, onClose }: CreateQueueDia
         defaultDeadLetterStream={deadLetterStreamName(source.stream, name || 'NAME')}
         onChange={setForm}
       />
+      <FilterField source={source} input={filterInput} />
     </ActionDialog>
   );
 }

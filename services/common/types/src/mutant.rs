@@ -181,6 +181,12 @@ pub enum NodeMutant {
     SwitchWithoutTail,
     /// A node confirms the cleanup of a move without purging the old copy from its files.
     OldCopyNotPurged,
+    /// A repeat of an idempotency key is acknowledged although its content differs.
+    ReusedKeyAccepted,
+    /// An event on which a filter cannot be evaluated is treated as one that does not match.
+    FilterFailureHidden,
+    /// A work queue that is restored from its persisted state forgets the jobs that wait for their delivery time.
+    ScheduledJobsForgotten,
 }
 
 impl NodeMutant {

@@ -9,7 +9,9 @@ use meridian_types::checksum::crc32c;
 use crate::decompress::decompress;
 use crate::layout::{ATTRIBUTES_POSITION, CRC_POSITION, MAX_TIMESTAMP_POSITION};
 use crate::record_reader::RecordReader;
-use crate::{BatchError, BatchLimits, BatchView, Codec, IdempotentProducer, ProducerSequence};
+use crate::{
+    BatchError, BatchLimits, BatchView, Codec, DELIVER_AT_HEADER, IdempotentProducer, ProducerSequence,
+};
 
 /// A summary of a fully validated batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub struct BatchInfo {
     pub codec: Codec,
     /// The uncompressed size of the records, in bytes.
     pub uncompressed_bytes: usize,
+    /// Whether any event has the header [`DELIVER_AT_HEADER`].
+    pub has_delivery_times: bool,
 }
 
 /// Validates a batch's length, format, CRC, attributes, producer and count, and each record's offset, lengths, size and
@@ -117,9 +121,10 @@ fn validate_header_and_records<'a>(
         codec => Cow::Owned(decompress(codec, view.records(), limits.max_uncompressed_bytes)?),
     };
     let mut reader = RecordReader::new(&records, 0, view.base_timestamp());
-    let mut latest_timestamp = 0;
+    let (mut latest_timestamp, mut has_delivery_times) = (0, false);
     for _ in 0..header.event_count {
-        latest_timestamp = reader.read_record(limits, |_, _| {})?.timestamp.max(latest_timestamp);
+        let record = reader.read_record(limits, |key, _| has_delivery_times |= key == DELIVER_AT_HEADER)?;
+        latest_timestamp = record.timestamp.max(latest_timestamp);
     }
     if !reader.unread_bytes().is_empty() {
         return Err(BatchError::RecordsTail {
@@ -133,6 +138,7 @@ fn validate_header_and_records<'a>(
         max_timestamp: Timestamp(latest_timestamp.unsigned_abs()),
         codec: header.codec,
         uncompressed_bytes: records.len(),
+        has_delivery_times,
     };
     Ok((batch_info, records))
 }

@@ -442,7 +442,15 @@ async fn validate_batch_request(
     let min_regions = gateway.required_regions(request.durability.as_ref(), &row)?;
     let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
     let partition = Partition(request.partition);
-    let batch = copy_batch_to_free_message(request.batch, message.bytes());
+    let batch = match (request.batch, request.batch_with_delivery_times) {
+        (batch, unset) | (unset, batch) if unset.is_empty() => {
+            copy_batch_to_free_message(batch, message.bytes())
+        }
+        _ => {
+            let message = "a publish request must not set both `batch` and `batch_with_delivery_times`";
+            return Err(ApiError::new(Reason::InvalidArgument, message));
+        }
+    };
     let batch_memory = BatchMemoryPermits::new(message, BytePermit::default());
     gateway
         .admit_and_validate_batch(

@@ -19,6 +19,8 @@ pub enum BatchSource {
     MeridianClient(Option<KeyPartitioning>),
     /// A Kafka client. The batch may be part of a transaction.
     KafkaClient,
+    /// A tool that copies events from another log. Their delivery times are not checked.
+    Import,
 }
 
 /// Returns the limits for a batch that is published to this stream.

@@ -2,6 +2,7 @@
 
 mod group;
 mod hooks;
+mod idempotency;
 mod queue;
 mod region;
 mod serve;

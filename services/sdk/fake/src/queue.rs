@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
+use meridian_batch::{DELIVER_AT_HEADER, parse_delivery_time};
 use meridian_types::{Cursor, Hlc, Lane, Offset};
 use meridian_wire::v1::get_queued_event_response::State as EventState;
 use meridian_wire::v1::settlement::Outcome;
@@ -133,7 +134,9 @@ impl Queue {
             for record in decode_batch_records(&batch) {
                 self.last_event_id += 1;
                 let event = event_to_wire(record.event, record.offset);
-                let state = DeliveryState::Waiting { available_at_ms: hlc.time().0 + self.settings.delay_ms };
+                let state = DeliveryState::Waiting {
+                    available_at_ms: delivery_time_ms(&event).max(hlc.time().0 + self.settings.delay_ms),
+                };
                 let queued_event = QueuedEvent {
                     lane,
                     hlc,
@@ -320,6 +323,18 @@ impl Queue {
         }
     }
 
+    /// Returns the events that are waiting for their own delivery time, the earliest first.
+    pub(super) fn scheduled_events(&self, now_ms: u64) -> Vec<v1::ScheduledEvent> {
+        let events = self.events.values().map(|QueuedEvent { lane, event, .. }| v1::ScheduledEvent {
+            lane: Some((*lane).into()),
+            offset: event.offset,
+            deliver_at_ms: delivery_time_ms(event),
+        });
+        let mut events: Vec<_> = events.filter(|event| event.deliver_at_ms > now_ms).collect();
+        events.sort_by_key(|event| event.deliver_at_ms);
+        events
+    }
+
     /// Requeues up to `limit` dead events, or all if it is 0. Returns how many.
     pub(super) fn redrive(&mut self, limit: u32, now_ms: u64) -> u32 {
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
@@ -363,6 +378,9 @@ impl Queue {
             match queued_event.state {
                 DeliveryState::DeadLettered => counts.dead += 1,
                 DeliveryState::Leased { .. } => counts.leased += 1,
+                DeliveryState::Waiting { .. } if delivery_time_ms(&queued_event.event) > now_ms => {
+                    counts.scheduled += 1
+                }
                 DeliveryState::Waiting { available_at_ms } => {
                     counts.delayed += u64::from(available_at_ms > now_ms)
                 }
@@ -373,13 +391,22 @@ impl Queue {
         v1::Group {
             scope: v1::GroupScope::Region.into(),
             cursor: self.cursor.to_bytes().into(),
-            lag: Some(v1::GroupLag { events: unfinished_count as u64, ..v1::GroupLag::default() }),
+            lag: Some(v1::GroupLag {
+                events: unfinished_count as u64 - counts.scheduled,
+                ..v1::GroupLag::default()
+            }),
             created_ms: self.created_at_ms,
             queue: Some(self.settings.clone()),
             queue_counts: Some(counts),
             ..v1::Group::default()
         }
     }
+}
+
+/// Returns an event's own delivery time, or 0 if it has none.
+fn delivery_time_ms(event: &v1::StoredEvent) -> u64 {
+    let header = event.headers.iter().rfind(|header| header.key == DELIVER_AT_HEADER);
+    header.and_then(|header| parse_delivery_time(header.value.as_ref()?).ok()).map_or(0, |time| time.0)
 }
 
 fn event_to_wire(event: meridian_batch::Event, offset: Offset) -> v1::StoredEvent {

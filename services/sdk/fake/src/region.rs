@@ -82,11 +82,21 @@ impl Region {
 /// A tenant and a stream name.
 type StreamKey = (String, String);
 
+/// The event that was stored under an idempotency key.
+#[derive(Debug)]
+pub(super) struct IdempotencyKeyUse {
+    /// The parts of the event that a repeat must match.
+    pub(super) content: v1::Event,
+    pub(super) position: v1::Position,
+    pub(super) stored_at_ms: u64,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct RegionState {
     pub(super) streams: BTreeMap<StreamKey, Stream>,
     pub(super) groups: BTreeMap<(StreamId, String), Group>,
     queues: BTreeMap<(StreamId, String), Queue>,
+    pub(super) idempotency_keys: BTreeMap<(StreamId, String), IdempotencyKeyUse>,
     latest_hlc: Hlc,
     last_stream_id: u64,
     last_producer_id: i64,
@@ -221,6 +231,7 @@ impl RegionState {
         self.streams.remove(&stream_key(stream_ref));
         self.groups.retain(|(stream, _), _| *stream != id);
         self.queues.retain(|(stream, _), _| *stream != id);
+        self.idempotency_keys.retain(|(stream, _), _| *stream != id);
         self.change_count += 1;
         Ok(())
     }
@@ -324,6 +335,7 @@ impl RegionState {
             active_region: String::new(),
             stream_partitions: stream.partition_count(),
             assignment_units: stream.partition_count(),
+            filter: String::new(),
         })
     }
 

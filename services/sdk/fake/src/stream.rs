@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchLimits, BatchView, IdempotentProducer, ProducerSequence, Record, decode_batch, validate_batch,
-    with_offset_and_epoch,
+    BatchLimits, BatchView, DELIVER_AT_HEADER, IdempotentProducer, ProducerSequence, Record, decode_batch,
+    delivery_delay, validate_batch, with_offset_and_epoch,
 };
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{
     Cursor, Hlc, Incarnation, Lane, LogEpoch, Offset, Origin, Partition, ProducerId, RegionId, StreamId,
+    Timestamp,
 };
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -187,11 +188,14 @@ impl Stream {
     ) -> Result<v1::PublishedBatch, ApiError> {
         let event_bytes =
             self.metadata.settings.as_ref().map_or(EVENT_BYTES, |settings| event_bytes(&settings.labels));
-        let batch_info = validate_batch(
-            &request.batch,
-            &BatchLimits { max_event_bytes: event_bytes, ..BatchLimits::DEFAULT },
-        )
-        .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
+        let batch =
+            if request.batch.is_empty() { &request.batch_with_delivery_times } else { &request.batch };
+        let batch_info =
+            validate_batch(batch, &BatchLimits { max_event_bytes: event_bytes, ..BatchLimits::DEFAULT })
+                .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
+        if batch_info.has_delivery_times {
+            check_delivery_times(batch, hlc.time())?;
+        }
         let (lane, partitions) = (self.lane(request.partition), self.partition_count());
         let log = self.logs.get_mut(&(lane.partition, ORIGIN)).ok_or_else(|| {
             let message = format!(
@@ -215,7 +219,7 @@ impl Stream {
             if let Some(producer) = batch_info.producer {
                 log.advance_producer_session(producer, batch_info.event_count, hlc)?;
             }
-            log.append(request.batch.clone(), batch_info.event_count, hlc);
+            log.append(batch.clone(), batch_info.event_count, hlc);
         }
         let first_position = v1::Position {
             lane: Some(lane.into()),
@@ -322,6 +326,17 @@ impl Stream {
     pub(super) fn expire_producers(&mut self) {
         self.logs.values_mut().for_each(|log| log.sessions.clear());
     }
+}
+
+fn check_delivery_times(batch: &Bytes, now: Timestamp) -> Result<(), ApiError> {
+    let records = decode_batch(batch.clone(), &BatchLimits::FOR_STORED_BATCHES)
+        .map_err(|error| ApiError::new(Reason::BadBatch, error.to_string()))?;
+    for (index, event) in records.borrowed_events([DELIVER_AT_HEADER]).enumerate() {
+        if let Some(Err(error)) = event.headers[0].map(|value| delivery_delay(value, now)) {
+            return Err(ApiError::new(Reason::BadBatch, error.to_string()).with("event_index", index));
+        }
+    }
+    Ok(())
 }
 
 /// Returns a batch's events from `first_wanted` on.

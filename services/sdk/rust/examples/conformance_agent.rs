@@ -11,9 +11,10 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use meridian_sdk::types::{Cursor, Lane, Offset, Partition, Timestamp};
 use meridian_sdk::{
-    Client, ClientOptions, Codec, ConsumeError, ConsumedEvent, ConsumerOptions, Event, Failover, GapError,
-    GapPolicy, GroupError, GroupItem, GroupOptions, GroupScope, Header, Item, Job, JobError, NextError,
-    PublishError, PublisherOptions, SdkError, StartFrom, Stopper, Stored, TlsOptions, WorkerOptions, v1,
+    Client, ClientOptions, Codec, ConsumeError, ConsumedEvent, ConsumerOptions, Event, Failover,
+    FilterFailure, GapError, GapPolicy, GroupError, GroupItem, GroupOptions, GroupScope, Header, Item, Job,
+    JobError, NextError, PublishError, PublisherOptions, SdkError, StartFrom, Stopper, Stored, TlsOptions,
+    WorkerOptions, v1,
 };
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -65,9 +66,22 @@ struct Command {
     partitions: Option<u32>,
     retention_ms: Option<u64>,
     max_tries: u32,
+    idempotency_key: Option<String>,
+    deliver_at_ms: Option<u64>,
+    filter: Option<String>,
 }
 
 impl Command {
+    fn filter_failure_callback(&self) -> impl Fn(&FilterFailure) + use<> {
+        let id = self.id.clone();
+        move |failure| {
+            let mut fields = position_fields(failure.lane, failure.offsets[0]);
+            fields["offsets"] = failure.offsets.iter().map(|offset| offset.0.to_string()).collect();
+            fields["message"] = json!(failure.reason);
+            report("filter_failure", &id, fields);
+        }
+    }
+
     fn gap_policy(&self) -> Option<GapPolicy> {
         match self.on_gap.as_deref()? {
             "skip" => Some(GapPolicy::Skip),
@@ -177,8 +191,10 @@ async fn publish(spec: &Command, mut commands: Commands) -> Outcome {
             }
             continue;
         }
-        let Command { id, n, key, value, headers, partition, time_ms, .. } = command;
-        let event = Event {
+        let Command {
+            id, n, key, value, headers, partition, time_ms, idempotency_key, deliver_at_ms, ..
+        } = command;
+        let mut event = Event {
             key: key.as_deref().map(from_hex),
             value: value.as_deref().map(from_hex),
             headers: headers
@@ -188,6 +204,12 @@ async fn publish(spec: &Command, mut commands: Commands) -> Outcome {
             timestamp: time_ms.map(Timestamp),
             partition: partition.map(Partition),
         };
+        if let Some(key) = idempotency_key {
+            event = event.with_idempotency_key(key);
+        }
+        if let Some(time_ms) = deliver_at_ms {
+            event = event.deliver_at(Timestamp(time_ms));
+        }
         let delivery = publisher.send(event).await;
         deliveries.spawn_local(async move {
             let result = match delivery {
@@ -195,7 +217,11 @@ async fn publish(spec: &Command, mut commands: Commands) -> Outcome {
                 Err(error) => Err(error),
             };
             let (op, mut fields) = match result {
-                Ok(ack) => ("ack", position_fields(ack.lane, ack.offset)),
+                Ok(ack) => {
+                    let mut fields = position_fields(ack.lane, ack.offset);
+                    fields["duplicate"] = json!(ack.duplicate);
+                    ("ack", fields)
+                }
                 Err(error) => {
                     let mut fields = error_fields(&error);
                     fields["may_be_stored"] = json!(error.stored() == Stored::Unknown);
@@ -220,7 +246,10 @@ async fn consume(spec: &Command, mut commands: Commands) -> Outcome {
     };
     let mut options = ConsumerOptions { from, ..ConsumerOptions::default() };
     options.timeout = spec.outage_ms.map_or(options.timeout, Duration::from_millis);
-    let mut consumer = client_of(spec)?.consumer(&spec.stream, options)?;
+    let mut consumer = client_of(spec)?
+        .consumer(&spec.stream, options)?
+        .filter(spec.filter.clone().unwrap_or_default())
+        .on_filter_failure(spec.filter_failure_callback());
     loop {
         let next_item = async {
             match spec.gap_policy() {
@@ -246,7 +275,9 @@ async fn consume(spec: &Command, mut commands: Commands) -> Outcome {
 }
 
 async fn join_group(spec: &Command, commands: Commands) -> Outcome {
-    let mut options = GroupOptions::default();
+    let mut options = GroupOptions::default()
+        .filter(spec.filter.clone().unwrap_or_default())
+        .on_filter_failure(spec.filter_failure_callback());
     if let Some(millis) = spec.session_ms {
         options = options.session_timeout(Duration::from_millis(millis));
     }
@@ -349,7 +380,9 @@ async fn administer(spec: &Command) -> Outcome {
         }
         "put_queue" => {
             let settings = v1::QueueSettings { max_tries: spec.max_tries, ..Default::default() };
-            admin.put_queue(stream, group, settings, StartFrom::Start).await?;
+            admin
+                .put_filtered_queue(stream, group, settings, StartFrom::Start, spec.filter.as_deref())
+                .await?;
             json!({})
         }
         "redrive" => json!({ "count": admin.redrive(stream, group, 0).await?.redriven }),

@@ -49,6 +49,7 @@ impl Admin {
             group: group.to_owned(),
             region: region.to_owned(),
             page: None,
+            supports_filter: true,
         };
         let mut merged_state = v1::GroupState::default();
         loop {

@@ -103,6 +103,20 @@ pub(crate) fn explain_unimplemented(error: SdkError, action: &str) -> SdkError {
     }
 }
 
+/// Builds the error for an `action` that needs release 0.4.0.
+pub(crate) fn node_before_0_4_error(action: &str) -> ApiError {
+    let message = format!("cannot {action}: a node runs a release older than 0.4.0; upgrade all nodes");
+    ApiError::new(Reason::VersionUnsupported, message)
+}
+
+/// Replaces the error for an unimplemented call with [`node_before_0_4_error`].
+pub(crate) fn explain_unimplemented_before_0_4(error: SdkError, action: &str) -> SdkError {
+    match error {
+        SdkError::Foreign { code, .. } if code == "Unimplemented" => node_before_0_4_error(action).into(),
+        error => error,
+    }
+}
+
 /// Builds the error for a principal that has grants in several tenants, so that the node cannot pick a default one.
 pub(crate) fn ambiguous_tenant_error(identity: &v1::WhoAmIResponse) -> SdkError {
     let tenants = identity.grants.iter().filter_map(|grant| Some(grant.resource.split_once('/')?.0));

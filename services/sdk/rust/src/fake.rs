@@ -35,9 +35,9 @@
 //!
 //! # Limits
 //!
-//! The fake bus does not support multiple regions, permissions, retention, reading the latest event of each key, or node
-//! administration. Such calls return an error. Events stay in memory until [`Admin::trim_stream`](crate::Admin::trim_stream)
-//! deletes them, which lets you test gaps.
+//! The fake bus does not support multiple regions, permissions, retention, filters, reading the latest event of each key,
+//! or node administration. Such calls return an error. Events stay in memory until
+//! [`Admin::trim_stream`](crate::Admin::trim_stream) deletes them, which lets you test gaps.
 
 use std::ops::Deref;
 use std::sync::Arc;

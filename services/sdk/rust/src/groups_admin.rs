@@ -10,6 +10,7 @@ use tonic::{Response, Status};
 use crate::admin::require_field;
 use crate::calls::{all_rows, call, call_delete};
 use crate::client::{CallOutcome, Channel, group_client};
+use crate::error::explain_unimplemented_before_0_4;
 use crate::groups::{scope_to_wire, start_position_to_wire};
 use crate::{Admin, GroupScope, SdkError, StartFrom};
 
@@ -30,16 +31,67 @@ impl Admin {
         from: StartFrom,
         scope: Option<GroupScope>,
     ) -> Result<(v1::Group, bool), SdkError> {
+        self.create_filtered_group(stream, group, from, scope, "").await
+    }
+
+    /// Like [`Admin::create_group`], for a group that receives only the events that match `filter`. See
+    /// [`Consumer::filter`](crate::Consumer::filter).
+    ///
+    /// # Errors
+    /// The errors of [`Admin::check_filter`], or [`Reason::GroupExists`] if the group has another scope or filter.
+    pub async fn create_filtered_group(
+        &self,
+        stream: &str,
+        group: &str,
+        from: StartFrom,
+        scope: Option<GroupScope>,
+        filter: &str,
+    ) -> Result<(v1::Group, bool), SdkError> {
+        self.check_filter(filter).await?;
         let request = v1::CreateGroupRequest {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
             start: Some(start_position_to_wire(&from)),
             scope: scope_to_wire(scope).into(),
+            filter: filter.to_owned(),
         };
         let response = call!(self.call_group_service, create_group, request)?;
         // If the call was retried, an interrupted earlier attempt may have created the group, so count it as new.
         let is_new = !response.value.existed || response.retried;
         Ok((require_field(response.value.group, "group")?, is_new))
+    }
+
+    /// Checks that a filter expression is valid, and that the cluster supports filters on groups and queues. An empty
+    /// filter is always valid.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::InvalidArgument`] for an invalid expression, and with [`Reason::CatalogRefused`] or
+    /// [`Reason::VersionUnsupported`] if the cluster has not been upgraded.
+    pub async fn check_filter(&self, filter: &str) -> Result<(), SdkError> {
+        if filter.is_empty() {
+            return Ok(());
+        }
+        let request = v1::CheckFilterRequest { filter: filter.to_owned() };
+        call!(self.call_group_service, check_filter, request)
+            .map(drop)
+            .map_err(|error| explain_unimplemented_before_0_4(error, "filter events"))
+    }
+
+    /// Replaces the filter of a group or work queue, or removes it if `filter` is empty. Returns `false` if it already
+    /// had this filter.
+    ///
+    /// # Errors
+    /// The errors of [`Admin::check_filter`], or [`Reason::GroupInUse`] if a consumer group has members.
+    pub async fn set_group_filter(&self, stream: &str, group: &str, filter: &str) -> Result<bool, SdkError> {
+        self.check_filter(filter).await?;
+        let request = v1::UpdateGroupRequest {
+            stream: Some(self.client().stream_ref(stream).await?),
+            group: group.to_owned(),
+            filter: Some(filter.to_owned()),
+            ..v1::UpdateGroupRequest::default()
+        };
+        let response = self.update_group(request).await?;
+        Ok(response.value.changed || response.retried)
     }
 
     /// Changes the scope of a group or work queue in this region. Returns `false` if it already had this scope.

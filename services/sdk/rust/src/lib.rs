@@ -22,6 +22,9 @@
 //! | --- | --- |
 //! | Publish events | [`Client::publisher`] |
 //! | Publish with failover to another region | [`Client::failover_publisher`] |
+//! | Publish an event once, even across restarts | [`Event::with_idempotency_key`] |
+//! | Schedule a job | [`Event::deliver_at`] |
+//! | Receive only matching events | [`Consumer::filter`], [`GroupOptions::filter`] |
 //! | Read a stream from a position that you store | [`Client::consumer`] |
 //! | Share a stream's partitions in a consumer group | [`Client::group_consumer`] |
 //! | Process a work queue with retries and a dead-letter queue | [`Client::queue_worker`] |
@@ -66,6 +69,7 @@ mod digests;
 mod error;
 #[cfg(feature = "fake")]
 pub mod fake;
+mod filter_failures;
 mod groups;
 mod groups_admin;
 mod homes;
@@ -97,6 +101,7 @@ pub use consumer::{
 };
 pub use digests::{Digested, LaneRange};
 pub use error::SdkError;
+pub use filter_failures::FilterFailure;
 pub use groups::{GroupConsumer, GroupError, GroupEvent, GroupItem, GroupOptions, GroupScope, Stopper};
 pub use meridian_access::{ApiKey, KeyError};
 pub use meridian_batch::{BatchError, Codec, Header, NoTraceContext, TraceContext};

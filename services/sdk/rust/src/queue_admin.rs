@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::calls::call;
 use crate::client::{CallOutcome, Channel, event_client, queue_client};
+use crate::error::explain_unimplemented_before_0_4;
 use crate::{Admin, Reason, SdkError, StartFrom};
 
 type QueueClient = QueueServiceClient<Channel>;
@@ -53,6 +54,23 @@ impl Admin {
         settings: v1::QueueSettings,
         from: StartFrom,
     ) -> Result<(v1::QueueSettings, bool), SdkError> {
+        self.put_filtered_queue(stream, queue, settings, from, None).await
+    }
+
+    /// Like [`Admin::put_queue`], but also sets the queue's filter: see [`Consumer::filter`](crate::Consumer::filter).
+    /// An empty filter removes it, and `None` keeps it. An event on which it cannot be evaluated is dead-lettered.
+    ///
+    /// # Errors
+    /// The errors of [`Admin::check_filter`] and [`Admin::put_queue`].
+    pub async fn put_filtered_queue(
+        &self,
+        stream: &str,
+        queue: &str,
+        settings: v1::QueueSettings,
+        from: StartFrom,
+        filter: Option<&str>,
+    ) -> Result<(v1::QueueSettings, bool), SdkError> {
+        self.check_filter(filter.unwrap_or_default()).await?;
         let stream = self.client().stream_ref(stream).await?;
         let start_cursor = match &from {
             StartFrom::Start | StartFrom::End => None,
@@ -65,6 +83,7 @@ impl Admin {
             settings: Some(settings),
             start_cursor,
             start_latest: from == StartFrom::End,
+            filter: filter.map(str::to_owned),
         };
         let response = call!(self.call_queue_service, put_queue, request)?;
         // If the call was retried, the interrupted attempt may have created the queue, so count it as new.
@@ -93,6 +112,24 @@ impl Admin {
             offset: offset.0,
         };
         Ok(call!(self.call_queue_service, get_queued_event, request)?.value)
+    }
+
+    /// Lists up to `limit` events that are waiting for their own delivery time, the earliest first. The limit is at
+    /// most 1,000, and 0 means 100.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::GroupNotFound`](crate::Reason::GroupNotFound) if the queue does not exist.
+    pub async fn scheduled_events(
+        &self,
+        stream: &str,
+        queue: &str,
+        limit: u32,
+    ) -> Result<Vec<v1::ScheduledEvent>, SdkError> {
+        let stream = Some(self.client().stream_ref(stream).await?);
+        let request = v1::ListScheduledEventsRequest { stream, group: queue.to_owned(), limit };
+        call!(self.call_queue_service, list_scheduled_events, request)
+            .map(|response| response.value.events)
+            .map_err(|error| explain_unimplemented_before_0_4(error, "list scheduled events"))
     }
 
     /// Returns dead letters to their queue for new attempts, up to the given limit. A limit of 0 means all dead letters

@@ -10,11 +10,11 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Timestamp};
 use meridian_wire::v1::search_events_response::Response;
 use meridian_wire::v1::search_progress::End;
 use meridian_wire::v1::search_service_client::SearchServiceClient;
-use meridian_wire::{ApiError, Reason, fault, v1};
+use meridian_wire::{fault, v1};
 use tonic::{Status, Streaming};
 
 use crate::client::{Client, LivenessMonitor, MAX_MESSAGE_BYTES};
-use crate::error::explain_unimplemented;
+use crate::error::{explain_unimplemented, node_before_0_4_error};
 use crate::{ConsumedEvent, Gap, SdkError};
 
 /// The highest `limit` that a node accepts.
@@ -34,6 +34,8 @@ struct SearchCall {
     liveness: LivenessMonitor,
     scanned_events: u64,
     undecodable_events: u64,
+    /// Whether the node has confirmed that it applies the request's filter.
+    is_filtered: bool,
 }
 
 /// The results of a search since its previous page.
@@ -82,8 +84,8 @@ impl Search {
     /// continue the search, with the same limit. Cancel-safe.
     ///
     /// # Errors
-    /// [`SdkError`], for example if a condition is invalid, no node is reachable, or the request has a decoder that
-    /// the node is too old for.
+    /// [`SdkError`], for example if a condition is invalid, no node is reachable, or the request has a decoder or a
+    /// filter that the node is too old for.
     pub async fn next_page(&mut self) -> Result<SearchPage, SdkError> {
         loop {
             let mut call = match self.call.take() {
@@ -100,9 +102,10 @@ impl Search {
             if page.undecodable_events.is_none()
                 && (self.request.key_decoder, self.request.value_decoder) != (0, 0)
             {
-                let message = "cannot search with a key or value decoder: a node runs a release older than 0.4.0; \
-                               upgrade all nodes";
-                return Err(ApiError::new(Reason::VersionUnsupported, message).into());
+                return Err(node_before_0_4_error("search with a key or value decoder").into());
+            }
+            if !self.request.filter.is_empty() && !call.is_filtered {
+                return Err(node_before_0_4_error("search with a filter").into());
             }
             self.request.cursor = page.cursor.to_bytes().into();
             self.call = page.end.is_none().then_some(call);
@@ -138,6 +141,7 @@ impl Search {
                     liveness,
                     scanned_events: 0,
                     undecodable_events: 0,
+                    is_filtered: false,
                 }))
             }
         });
@@ -187,6 +191,7 @@ impl SearchCall {
             cursor: Cursor::from_bytes(&progress.cursor).map_err(protocol_error)?,
             end: (progress.end() != End::Unspecified).then_some(progress.end()),
         };
+        self.is_filtered = progress.filtered;
         self.scanned_events = progress.scanned_events;
         self.undecodable_events = progress.undecodable_events.unwrap_or(0);
         Ok(page)

@@ -1,6 +1,8 @@
 //! A consumer that decodes events into Rust values, using their registered schemas.
 
-use meridian_sdk::{Client, ConsumedEvent, Consumer, ConsumerOptions, Gap, GapPolicy, Item, Mark};
+use meridian_sdk::{
+    Client, ConsumedEvent, Consumer, ConsumerOptions, FilterFailure, Gap, GapPolicy, Item, Mark,
+};
 
 use crate::deserializer::Deserializer;
 use crate::error::{DecodeError, TypedError};
@@ -64,6 +66,18 @@ impl<T> TypedConsumer<T> {
     pub fn on_gap(mut self, policy: GapPolicy) -> Self {
         self.gap_policy = Some(policy);
         self
+    }
+
+    /// Delivers only the events that match a CEL expression. See [`Consumer::filter`].
+    #[must_use]
+    pub fn filter(self, expression: impl Into<String>) -> Self {
+        Self { consumer: self.consumer.filter(expression), ..self }
+    }
+
+    /// Sets a callback for events on which the filter cannot be evaluated. See [`Consumer::on_filter_failure`].
+    #[must_use]
+    pub fn on_filter_failure(self, callback: impl Fn(&FilterFailure) + Send + Sync + 'static) -> Self {
+        Self { consumer: self.consumer.on_filter_failure(callback), ..self }
     }
 
     /// Waits for the next item. This method is cancel safe.

@@ -2,7 +2,7 @@
 
 use std::ops::Deref;
 
-use meridian_sdk::{Client, Delivery, Publisher, PublisherOptions};
+use meridian_sdk::{Client, Delivery, Event, Publisher, PublisherOptions};
 
 use crate::error::TypedError;
 use crate::schema::ValueSchema;
@@ -45,6 +45,20 @@ impl<T> TypedPublisher<T> {
     pub async fn send_with_key(&self, key: impl Into<Vec<u8>>, value: &T) -> Result<Delivery, TypedError> {
         let key: Vec<u8> = key.into();
         let event = self.serializer.event(value)?.with_key(key);
+        Ok(self.publisher.send(event).await?)
+    }
+
+    /// Queues an event after `configure` has set its options, such as [`Event::with_idempotency_key`] or
+    /// [`Event::deliver_at`].
+    ///
+    /// # Errors
+    /// See [`TypedPublisher::send`].
+    pub async fn send_with(
+        &self,
+        value: &T,
+        configure: impl FnOnce(Event) -> Event,
+    ) -> Result<Delivery, TypedError> {
+        let event = configure(self.serializer.event(value)?);
         Ok(self.publisher.send(event).await?)
     }
 }

@@ -15,9 +15,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::super::idempotency::publish_once;
 use super::super::region::parse_cursor;
 use super::super::stream::ORIGIN;
-use super::{FakeService, unimplemented_error};
+use super::{FakeService, refuse_filter, unimplemented_error};
 use crate::StartFrom;
 
 const RESPONSE_QUEUE_LEN: usize = 16;
@@ -32,6 +33,13 @@ impl EventService for FakeService {
 
     async fn publish(&self, _: Request<v1::PublishRequest>) -> Result<Response<v1::PublishResponse>, Status> {
         unimplemented_error("encode batches; use a Publisher")
+    }
+
+    async fn publish_once(
+        &self,
+        request: Request<v1::PublishOnceRequest>,
+    ) -> Result<Response<v1::PublishResponse>, Status> {
+        Ok(Response::new(self.0.with_state(|state, now| publish_once(state, request.into_inner(), now))?))
     }
 
     async fn publish_batches(
@@ -65,8 +73,9 @@ impl EventService for FakeService {
         request: Request<Streaming<v1::SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let mut requests = request.into_inner();
-        let Some(v1::SubscribeRequest { request: Some(ClientMessage::Start(mut start)) }) =
-            requests.message().await?
+        let Some(v1::SubscribeRequest {
+            request: Some(ClientMessage::Start(mut start) | ClientMessage::FilteredStart(mut start)),
+        }) = requests.message().await?
         else {
             return Err(ApiError::new(
                 Reason::InvalidArgument,
@@ -74,6 +83,7 @@ impl EventService for FakeService {
             )
             .into());
         };
+        refuse_filter(&start.filter)?;
         if self.0.with_state(|state, _| state.is_hook_enabled(|hooks| hooks.ignores_filters)) {
             (start.stream_id, start.only_partitions, start.not_before_ms) = (0, Vec::new(), None);
         }
@@ -92,6 +102,7 @@ impl EventService for FakeService {
             partitions,
             cursor: start_cursor.to_bytes().into(),
             latest_by_key: false,
+            filtered: false,
             cursor_translated: false,
             initial_purge_generation: 0,
         };
@@ -195,7 +206,7 @@ async fn serve_subscription(
         tokio::select! {
             request = requests.next() => match request?.ok()?.request? {
                 ClientMessage::Credit(grant) => credit_bytes = credit_bytes.saturating_add_unsigned(grant.bytes),
-                ClientMessage::Start(_) => return None,
+                ClientMessage::Start(_) | ClientMessage::FilteredStart(_) => return None,
             },
             change_rx = change_rx.changed() => change_rx.ok()?,
         }

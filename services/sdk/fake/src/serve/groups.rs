@@ -6,7 +6,7 @@ use tonic::{Request, Response, Status};
 
 use super::super::group::count_events_between;
 use super::super::region::PollResult;
-use super::FakeService;
+use super::{FakeService, refuse_filter};
 
 #[tonic::async_trait]
 impl GroupService for FakeService {
@@ -51,11 +51,21 @@ impl GroupService for FakeService {
         Ok(Response::new(v1::CreateGroupResponse { group: Some(group), existed }))
     }
 
+    async fn check_filter(
+        &self,
+        request: Request<v1::CheckFilterRequest>,
+    ) -> Result<Response<v1::CheckFilterResponse>, Status> {
+        refuse_filter(&request.get_ref().filter)?;
+        Ok(Response::new(v1::CheckFilterResponse {}))
+    }
+
     async fn update_group(
         &self,
         _: Request<v1::UpdateGroupRequest>,
     ) -> Result<Response<v1::UpdateGroupResponse>, Status> {
-        Err(Status::unimplemented("the fake bus does not support a group's scope or deletion protection"))
+        Err(Status::unimplemented(
+            "the fake bus does not support a group's scope, filter or deletion protection",
+        ))
     }
 
     async fn get_group(

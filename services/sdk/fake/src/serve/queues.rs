@@ -15,7 +15,7 @@ impl QueueService for FakeService {
         &self,
         request: Request<v1::PutQueueRequest>,
     ) -> Result<Response<v1::PutQueueResponse>, Status> {
-        let v1::PutQueueRequest { stream, group, settings, start_cursor, start_latest } =
+        let v1::PutQueueRequest { stream, group, settings, start_cursor, start_latest, .. } =
             request.into_inner();
         let start_position = match start_cursor {
             Some(cursor) => StartFrom::Cursor(parse_cursor(&cursor)?),
@@ -26,7 +26,7 @@ impl QueueService for FakeService {
         let (settings, existed) = self.0.with_state(|state, now| {
             state.put_queue((stream.as_ref(), &group), settings, &start_position, now)
         })?;
-        Ok(Response::new(v1::PutQueueResponse { settings: Some(settings), existed }))
+        Ok(Response::new(v1::PutQueueResponse { settings: Some(settings), existed, filter: String::new() }))
     }
 
     async fn receive(
@@ -107,6 +107,18 @@ impl QueueService for FakeService {
             state.with_queue(queue_ref, now, |queue| queue.describe_event(lane, Offset(offset), now))
         })?;
         Ok(Response::new(response))
+    }
+
+    async fn list_scheduled_events(
+        &self,
+        request: Request<v1::ListScheduledEventsRequest>,
+    ) -> Result<Response<v1::ListScheduledEventsResponse>, Status> {
+        let v1::ListScheduledEventsRequest { stream, group, limit } = request.into_inner();
+        let mut events = self.0.with_state(|state, now| {
+            state.with_queue((stream.as_ref(), &group), now, |queue| queue.scheduled_events(now))
+        })?;
+        events.truncate(if limit == 0 { 100 } else { limit.min(1000) as usize });
+        Ok(Response::new(v1::ListScheduledEventsResponse { events }))
     }
 
     async fn redrive(

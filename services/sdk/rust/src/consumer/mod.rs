@@ -5,6 +5,7 @@ mod latest;
 mod resume;
 mod subscription;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,6 +24,8 @@ pub use self::latest::Latest;
 use self::resume::{BatchAction, ReadPosition};
 use self::subscription::{Source, Subscription};
 use crate::client::Client;
+use crate::error::node_before_0_4_error;
+use crate::filter_failures::{FilterFailure, FilterFailureReporter};
 use crate::stalls::{StallReporter, StalledTransactions};
 use crate::trace::Trace;
 use crate::{ConsumerOptions, SdkError, StartFrom};
@@ -175,6 +178,9 @@ pub struct Consumer {
     min_event_timestamp: Option<Timestamp>,
     /// Whether only the latest event of each key is delivered.
     delivers_only_latest_per_key: bool,
+    /// A CEL expression, or empty for all events.
+    filter: String,
+    filter_failure_reporter: FilterFailureReporter,
     /// From the last `SubscribeStarted`.
     initial_purge_generation: u64,
     subscription: Option<Subscription>,
@@ -246,6 +252,8 @@ impl Consumer {
             start_cursor: None,
             min_event_timestamp,
             delivers_only_latest_per_key: false,
+            filter: String::new(),
+            filter_failure_reporter: FilterFailureReporter::default(),
             initial_purge_generation: 0,
             subscription: None,
             current_batch: None,
@@ -284,6 +292,24 @@ impl Consumer {
     #[doc(alias = "compaction")]
     pub fn latest_by_key(mut self) -> Self {
         self.delivers_only_latest_per_key = true;
+        self
+    }
+
+    /// Delivers only the events that match a CEL expression, such as `headers.type == "refund" && value.amount > 100`.
+    /// The node evaluates it, and the cursor advances past the other events. Call this before reading the first event.
+    ///
+    /// A cursor does not store the filter, so set it again when you resume. An invalid expression fails the first read.
+    #[must_use]
+    pub fn filter(mut self, expression: impl Into<String>) -> Self {
+        self.filter = expression.into();
+        self
+    }
+
+    /// Sets a callback for events that are skipped because the filter cannot be evaluated on them. It runs inside the
+    /// read methods, before the cursor passes those events. Such events are also logged, at most every 10 seconds.
+    #[must_use]
+    pub fn on_filter_failure(mut self, callback: impl Fn(&FilterFailure) + Send + Sync + 'static) -> Self {
+        self.filter_failure_reporter.callback = Some(Arc::new(callback));
         self
     }
 
@@ -443,7 +469,7 @@ impl Consumer {
                     &self.client,
                     (&self.stream, self.deleted_stream_id),
                     &self.position,
-                    (self.min_event_timestamp, self.delivers_only_latest_per_key),
+                    (self.min_event_timestamp, self.delivers_only_latest_per_key, &self.filter),
                     self.initial_purge_generation,
                     self.options.credit_bytes,
                 )),
@@ -527,6 +553,9 @@ impl Consumer {
                      key; upgrade the node, or read all events";
                     return Err(SdkError::from(ApiError::new(Reason::VersionUnsupported, message)).into());
                 }
+                if !self.filter.is_empty() && !started.filtered {
+                    return Err(SdkError::from(node_before_0_4_error("filter events")).into());
+                }
                 self.initial_purge_generation = started.initial_purge_generation;
                 if started.cursor_translated {
                     self.position.replace_cursor(cursor.clone());
@@ -558,6 +587,10 @@ impl Consumer {
                 }
                 let cursor = self.position.cursor().cloned();
                 Ok(cursor.map(|cursor| ReceivedItem::Mark(Mark { cursor, caught_up: mark.caught_up })))
+            }
+            Some(Response::FilterFailure(v1::FilterFailure { lane, offsets, reason })) => {
+                self.filter_failure_reporter.report(parse_lane(lane.as_ref())?, offsets, reason);
+                Ok(None)
             }
             Some(Response::Events(_)) => {
                 Err(ConsumeError::Protocol("received events, expected batches".to_owned()))
@@ -652,6 +685,12 @@ impl Consumer {
                 if matches!(error.reason, Reason::StreamRecreated | Reason::StreamNotFound) =>
             {
                 Err(self.explain_if_stream_recreated(error))
+            }
+            // An older node does not recognise `filtered_start` as the subscription's first message.
+            CallFailure::Rejected(error)
+                if !self.filter.is_empty() && error.message.starts_with("the first message") =>
+            {
+                Err(SdkError::from(node_before_0_4_error("filter events")).into())
             }
             fault => Err(SdkError::from_failure(fault, self.client.endpoints(), time_failing).into()),
         }

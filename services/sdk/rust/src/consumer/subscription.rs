@@ -58,7 +58,7 @@ impl Subscription {
         client: &Client,
         (stream, deleted_stream): (&v1::StreamRef, Option<StreamId>),
         position: &ReadPosition,
-        (not_before, latest_by_key): (Option<Timestamp>, bool),
+        (not_before, latest_by_key, filter): (Option<Timestamp>, bool, &str),
         initial_purge_generation: u64,
         credit_bytes: u64,
     ) -> Self {
@@ -78,6 +78,7 @@ impl Subscription {
             accepts_translated_cursor: true,
             deleted: deleted_stream.is_some(),
             latest_by_key,
+            filter: filter.to_owned(),
             initial_purge_generation,
             // Accept the maximum message size, so that batches of any size arrive exactly as stored.
             max_message_bytes: MAX_MESSAGE_BYTES as u64,
@@ -85,7 +86,8 @@ impl Subscription {
             assigned_stream_partitions: position.partition_count_at_assignment,
             ..v1::SubscribeStart::default()
         };
-        let start_request = v1::SubscribeRequest { request: Some(Request::Start(subscribe_start)) };
+        let to_request = if filter.is_empty() { Request::Start } else { Request::FilteredStart };
+        let start_request = v1::SubscribeRequest { request: Some(to_request(subscribe_start)) };
         let outgoing = futures::stream::once(async { start_request }).chain(ReceiverStream::new(outgoing));
         let responses = futures::stream::once(async move {
             event_client(channel).subscribe(outgoing).await.map(tonic::Response::into_inner)

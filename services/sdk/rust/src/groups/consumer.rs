@@ -342,16 +342,20 @@ impl GroupConsumer {
         self.unpassed_gap
             .take_if(|gap| !plan.as_ref().is_some_and(|plan| plan.includes(gap.lane, gap.first)));
         let plan = plan.filter(|_| self.unpassed_gap.is_none());
-        if let Some(PartitionReadPlan { start_cursor, partitions, stream_partition_count }) = plan {
+        if let Some(PartitionReadPlan { start_cursor, partitions, stream_partition_count, filter }) = plan {
             let options = ConsumerOptions {
                 from: StartFrom::Cursor(start_cursor),
                 credit_bytes: self.options.credit_bytes,
                 timeout: ConsumerOptions::default().timeout.max(self.client.options().retry_for),
             };
-            let reader = self
+            let mut reader = self
                 .client
                 .consumer(&self.stream, options)?
+                .filter(filter)
                 .with_assigned_partition_count(stream_partition_count);
+            if let Some(callback) = self.options.on_filter_failure.clone() {
+                reader = reader.on_filter_failure(move |failure| callback(failure));
+            }
             self.reader =
                 Some(reader.only_partitions(partitions).with_stall_reporter(self.stall_reporter.clone()));
         } else {

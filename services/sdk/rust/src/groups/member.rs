@@ -112,6 +112,7 @@ pub(super) struct Member {
     /// See [`Assignment::unit_count`]. Never 0.
     unit_count: u32,
     active_region: String,
+    filter: String,
     /// When the last successful heartbeat was sent. `None` if the member has not joined.
     session_renewed_at: Option<Instant>,
     /// The ID of the latest heartbeat.
@@ -145,6 +146,7 @@ impl Member {
             paused_in_key_order: BTreeSet::new(),
             unit_count: 1,
             active_region: String::new(),
+            filter: String::new(),
             session_renewed_at: None,
             latest_heartbeat_id: 0,
             heartbeat_in_flight: false,
@@ -265,6 +267,8 @@ impl Member {
         }
         self.generation = assignment.generation;
         self.active_region = assignment.active_region;
+        self.read_plan_version += u64::from(self.filter != assignment.filter);
+        self.filter = assignment.filter;
         let still_assigned: BTreeSet<(Partition, u64)> =
             assignment.partitions.iter().map(|assigned| (assigned.partition, assigned.epoch)).collect();
         self.lose_partitions_where(|partition, owned| !still_assigned.contains(&(partition, owned.epoch)));
@@ -519,6 +523,7 @@ impl Member {
             start_cursor,
             partitions,
             stream_partition_count: self.stream_partition_count,
+            filter: self.filter.clone(),
         })
     }
 

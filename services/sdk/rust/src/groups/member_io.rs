@@ -74,6 +74,8 @@ pub(super) struct Assignment {
     pub(super) stream_partition_count: u32,
     /// Partitions that are equal modulo this number may share keys. 0 if the node does not report it.
     pub(super) unit_count: u32,
+    /// The group's filter, or empty.
+    pub(super) filter: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +109,7 @@ pub(super) struct PartitionReadPlan {
     pub(super) partitions: Vec<Partition>,
     /// See [`Assignment::stream_partition_count`].
     pub(super) stream_partition_count: u32,
+    pub(super) filter: String,
 }
 
 impl PartitionReadPlan {

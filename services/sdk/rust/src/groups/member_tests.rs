@@ -114,6 +114,7 @@ impl Fixture {
         }
         let partitions = rows.to_vec();
         let assignment = Assignment {
+            filter: String::new(),
             generation,
             partitions,
             cursor,

@@ -7,6 +7,7 @@ use std::time::Duration;
 use meridian_types::Partition;
 use meridian_wire::v1;
 
+use crate::filter_failures::{FilterFailure, FilterFailureCallback};
 use crate::options::{DEFAULT_HANDLER_TIMEOUT, setters};
 use crate::{GapPolicy, StartFrom};
 
@@ -46,6 +47,8 @@ pub struct GroupOptions {
     pub(super) commit_interval: Option<Duration>,
     pub(super) credit_bytes: u64,
     pub(super) gap_policy: Option<GapPolicy>,
+    pub(super) filter: String,
+    pub(super) on_filter_failure: Option<FilterFailureCallback>,
     pub(super) on_assigned: Option<RebalanceCallback>,
     pub(super) on_revoked: Option<RebalanceCallback>,
     pub(super) on_lost: Option<RebalanceCallback>,
@@ -62,6 +65,8 @@ impl Default for GroupOptions {
             commit_interval: Some(Duration::from_secs(5)),
             credit_bytes: 8 * 1024 * 1024,
             gap_policy: None,
+            filter: String::new(),
+            on_filter_failure: None,
             on_assigned: None,
             on_revoked: None,
             on_lost: None,
@@ -141,6 +146,22 @@ impl GroupOptions {
         self
     }
 
+    /// Sets the filter of a new group: see [`Consumer::filter`](crate::Consumer::filter). Joining fails if the group
+    /// exists with another filter. Default: the filter of the existing group, if any.
+    #[must_use]
+    pub fn filter(mut self, expression: impl Into<String>) -> Self {
+        self.filter = expression.into();
+        self
+    }
+
+    /// Sets a callback for events that are skipped because the group's filter cannot be evaluated on them. See
+    /// [`Consumer::on_filter_failure`](crate::Consumer::on_filter_failure).
+    #[must_use]
+    pub fn on_filter_failure(mut self, callback: impl Fn(&FilterFailure) + Send + Sync + 'static) -> Self {
+        self.on_filter_failure = Some(Arc::new(callback));
+        self
+    }
+
     /// Sets a callback for newly assigned partitions. It runs before their first event is delivered.
     ///
     /// All callbacks run inside the consumer's `next` and `close` methods.
@@ -179,6 +200,7 @@ impl fmt::Debug for GroupOptions {
             .field("commit_every", &self.commit_interval)
             .field("credit_bytes", &self.credit_bytes)
             .field("on_gap", &self.gap_policy)
+            .field("filter", &self.filter)
             .finish_non_exhaustive()
     }
 }

@@ -105,6 +105,7 @@ impl GroupSession {
         group: &str,
         options: &GroupOptions,
     ) -> Result<Arc<Self>, GroupError> {
+        client.admin().check_filter(&options.filter).await?;
         let request_template = v1::HeartbeatRequest {
             stream: Some(client.stream_ref(stream).await?),
             group: group.to_owned(),
@@ -115,6 +116,8 @@ impl GroupSession {
             session_timeout_ms: to_wire_millis(options.session_timeout).max(1),
             start: Some(options::start_position_to_wire(&options.start)),
             scope: options::scope_to_wire(options.scope).into(),
+            filter: options.filter.clone(),
+            applies_filter: true,
             ..v1::HeartbeatRequest::default()
         };
         let config = MemberConfig {
@@ -393,5 +396,6 @@ fn parse_assignment(response: v1::HeartbeatResponse) -> Result<Assignment, SdkEr
         active_region: response.active_region,
         stream_partition_count: response.stream_partitions,
         unit_count: response.assignment_units,
+        filter: response.filter,
     })
 }

@@ -9,8 +9,9 @@
 //! - A partition sends to one node at a time. The partition switches nodes either after all its requests are answered,
 //!   or by resending from its oldest batch.
 //!
-//! Failover to another region has its own rules, in `failover`.
+//! Failover to another region has its own rules, in `failover`. So have events with idempotency keys, in `backlog`.
 
+mod backlog;
 mod failover;
 mod recreated;
 mod repartition;
@@ -20,6 +21,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use meridian_batch::{BufferPool, Codec, Event, ProducerSequence};
 use meridian_types::{Hlc, Lane, Offset, ProducerEpoch, ProducerId, StreamId, partition_for_key};
 use meridian_wire::Reason;
@@ -35,6 +37,7 @@ use super::partition::{
 use super::receipt::BatchWaiters;
 use crate::client::NodeIndex;
 use crate::node_errors::NodeErrors;
+use backlog::Backlog;
 use failover::RegionHealth;
 use recreated::RecreatedStream;
 
@@ -132,6 +135,7 @@ pub(crate) struct PublisherCore<W> {
     durability: DurabilityRequirement,
     /// The send queue of each partition, including newly added partitions to which no key is mapped yet.
     partitions: Vec<PartitionSendQueue<W>>,
+    backlog: Backlog<W>,
     /// Whether the stream has gained partitions, and the publisher is waiting for the responses to earlier requests.
     is_repartitioning: bool,
     buffer_pool: BufferPool,
@@ -185,6 +189,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
             settings,
             durability: DurabilityRequirement::default(),
             partitions,
+            backlog: Backlog::default(),
             is_repartitioning: false,
             sticky_partition: 0,
             next_partition_to_scan: 0,
@@ -223,15 +228,9 @@ impl<W: BatchWaiters> PublisherCore<W> {
         partition: Option<meridian_types::Partition>,
         waiter: W::EventEntry,
     ) -> Result<PushResult<W::ResultHandle>, PublishError> {
-        if let Some(error) = &self.fatal_error {
-            return Err(error.for_event_after_stop());
-        }
-        let partitions = self.partition_count();
+        self.check_accepts_events(partition)?;
         let is_partitioned_by_key = partition.is_none() && event.key.is_some();
         let partition_index = match (partition, &event.key) {
-            (Some(partition), _) if partition.0 >= partitions => {
-                return Err(PublishError::NoSuchPartition { partition, partitions });
-            }
             (Some(partition), _) => partition.0 as usize,
             (None, Some(key)) => partition_for_key(key, self.settings.partition_count).0 as usize,
             (None, None) => {
@@ -253,11 +252,26 @@ impl<W: BatchWaiters> PublisherCore<W> {
         let node_to_wake = is_first_queued_event.then(|| partition.target_node());
         let is_send_blocked =
             is_first_queued_event && !partition.has_batch_to_send(now, self.producer_session.as_ref());
+        self.count_pending_event(now);
+        Ok(PushResult { result_handle, node_to_wake, is_send_blocked })
+    }
+
+    fn check_accepts_events(&self, partition: Option<meridian_types::Partition>) -> Result<(), PublishError> {
+        let partitions = self.partition_count();
+        match (&self.fatal_error, partition) {
+            (Some(error), _) => Err(error.for_event_after_stop()),
+            (None, Some(partition)) if partition.0 >= partitions => {
+                Err(PublishError::NoSuchPartition { partition, partitions })
+            }
+            (None, _) => Ok(()),
+        }
+    }
+
+    fn count_pending_event(&mut self, now: Instant) {
         if self.pending_event_count == 0 {
             (self.last_progress_at, self.region_health) = (now, RegionHealth::healthy_at(now));
         }
         self.pending_event_count += 1;
-        Ok(PushResult { result_handle, node_to_wake, is_send_blocked })
     }
 
     fn close_batch(&mut self, index: usize) {
@@ -361,11 +375,17 @@ impl<W: BatchWaiters> PublisherCore<W> {
                         request_id,
                         InFlightRequest { node, partition_index, sequence, is_abandoned: false },
                     );
+                    let (ordinary_batch, batch_with_delivery_times) = if batch.has_delivery_times {
+                        (Bytes::new(), batch.bytes)
+                    } else {
+                        (batch.bytes, Bytes::new())
+                    };
                     return Some(PublishBatchesRequest {
                         request_id,
                         stream: Some(self.settings.stream.clone()),
                         partition: partition_index as u32,
-                        batch: batch.bytes,
+                        batch: ordinary_batch,
+                        batch_with_delivery_times,
                         durability: Some(self.durability.to_wire()),
                         deadline_ms: self.durability.deadline_ms(),
                         stream_id: self.settings.stream_id.0,
@@ -505,7 +525,8 @@ impl<W: BatchWaiters> PublisherCore<W> {
             .flat_map(|partition| &partition.sequenced_batches)
             .filter(|batch| batch.send_attempts > 0 && batch.state != BatchState::Acked)
             .map(|batch| u64::from(batch.event_count))
-            .sum();
+            .sum::<u64>()
+            + self.backlog.possibly_stored_count() as u64;
         let last_error = self.node_errors.most_informative_message().unwrap_or("no response").to_owned();
         let error = PublishError::Stalled {
             waited,
@@ -549,26 +570,26 @@ impl<W: BatchWaiters> PublisherCore<W> {
             return;
         }
         let earlier = Arc::new(error.clone());
-        for index in 0..self.partitions.len() {
-            for DiscardedBatch { waiters, event_count, send_attempts } in self.partitions[index].drop_all(now)
-            {
-                let error = match error.clone() {
-                    PublishError::Stalled { waited, events: event_count, sent, last, .. } => {
-                        PublishError::Stalled {
-                            waited,
-                            events: event_count,
-                            sent,
-                            last,
-                            stored: stored_status_after_attempts(send_attempts),
-                        }
+        let mut discarded: Vec<_> =
+            self.partitions.iter_mut().flat_map(|partition| partition.drop_all(now)).collect();
+        discarded.extend(self.backlog.discard(false));
+        for DiscardedBatch { waiters, event_count, send_attempts } in discarded {
+            let error = match error.clone() {
+                PublishError::Stalled { waited, events: event_count, sent, last, .. } => {
+                    PublishError::Stalled {
+                        waited,
+                        events: event_count,
+                        sent,
+                        last,
+                        stored: stored_status_after_attempts(send_attempts),
                     }
-                    error if error.stored() == Stored::No && send_attempts > 0 => {
-                        PublishError::Abandoned { earlier: Arc::clone(&earlier), stored: Stored::Unknown }
-                    }
-                    error => error,
-                };
-                self.record_outcome(waiters, event_count, Err(error));
-            }
+                }
+                error if error.stored() == Stored::No && send_attempts > 0 => {
+                    PublishError::Abandoned { earlier: Arc::clone(&earlier), stored: Stored::Unknown }
+                }
+                error => error,
+            };
+            self.record_outcome(waiters, event_count, Err(error));
         }
         self.in_flight_requests.clear();
         self.fatal_error = Some(error);
@@ -590,7 +611,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
 
     /// Returns the waiters of the events that [`PublisherCore::pending_event_count`] counts.
     pub(crate) fn pending_waiters(&self) -> impl Iterator<Item = &W> {
-        self.partitions.iter().flat_map(PartitionSendQueue::pending_waiters)
+        self.partitions.iter().flat_map(PartitionSendQueue::pending_waiters).chain(self.backlog.waiters())
     }
 
     /// Returns the error that stopped the publisher, if any.

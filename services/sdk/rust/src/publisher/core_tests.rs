@@ -1,5 +1,7 @@
 //! Step-by-step tests of the publisher's state machine. The randomised tests are in `seeds`.
 
+#[path = "core_backlog_tests.rs"]
+mod backlog;
 #[path = "core_failover_tests.rs"]
 mod failover;
 #[path = "core_recreated_tests.rs"]

@@ -4,10 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::Header;
-use meridian_types::{Hlc, Lane, Offset, Partition, Timestamp};
+use meridian_batch::{DELIVER_AT_HEADER, Header, delivery_delay};
+use meridian_types::{Clock as _, Hlc, Lane, Offset, Partition, SystemClock, Timestamp};
+use meridian_wire::{ApiError, Reason};
 
+use super::error::{PublishError, Stored};
 use crate::trace::Trace;
+
+/// Carries an event's idempotency key to the publisher, which removes it. A new field would break the struct literals
+/// of existing programs.
+const IDEMPOTENCY_KEY_PSEUDO_HEADER: &str = ":idempotency-key";
+const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
 
 /// An event to publish.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -43,6 +50,67 @@ impl Event {
     pub fn with_header(mut self, key: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push(Header { key: key.into(), value: Some(value.into()) });
         self
+    }
+
+    /// Sets an idempotency key of 1 to 256 bytes, such as an order number. Consumers do not receive it.
+    ///
+    /// If any publisher has used the key within the stream's idempotency window, nothing is stored, and the [`Ack`] has
+    /// the first event's position and [`duplicate`](Ack::duplicate) set. It is therefore safe to publish the event again
+    /// after any error or a restart. If that event had other content, this one fails with [`PublishError::Refused`].
+    ///
+    /// Until the event is sent, the key occupies an entry of [`Event::headers`].
+    #[must_use]
+    #[doc(alias("deduplication", "Nats-Msg-Id"))]
+    pub fn with_idempotency_key(mut self, key: impl Into<String>) -> Self {
+        self.headers.retain(|header| header.key != IDEMPOTENCY_KEY_PSEUDO_HEADER);
+        self.with_header(IDEMPOTENCY_KEY_PSEUDO_HEADER, key.into())
+    }
+
+    /// Sets the time before which work queues do not deliver the event, in the header `meridian-deliver-at`. It must be
+    /// at most 30 days ahead, and within the stream's retention. Consumers and groups receive the event immediately.
+    #[must_use]
+    #[doc(alias("delay", "schedule"))]
+    pub fn deliver_at(mut self, time: Timestamp) -> Self {
+        self.headers.retain(|header| header.key != DELIVER_AT_HEADER);
+        self.with_header(DELIVER_AT_HEADER, time.0.to_string())
+    }
+
+    pub(super) fn has_idempotency_key(&self) -> bool {
+        self.headers.iter().any(|header| header.key == IDEMPOTENCY_KEY_PSEUDO_HEADER)
+    }
+
+    /// Sets the default timestamp, and checks the delivery time and the idempotency key.
+    pub(super) fn prepare(self) -> Result<PreparedEvent, PublishError> {
+        let Self { key, value, mut headers, timestamp, partition } = self;
+        let refuse = |reason, message: String| PublishError::Refused {
+            error: ApiError::new(reason, message),
+            stored: Stored::No,
+        };
+        let delivery_time = headers.iter().rfind(|header| header.key == DELIVER_AT_HEADER);
+        if let Some(value) = delivery_time.and_then(|header| header.value.as_ref()) {
+            delivery_delay(value, SystemClock.now())
+                .map_err(|error| refuse(Reason::BadBatch, error.to_string()))?;
+        }
+        let key_index = headers.iter().position(|header| header.key == IDEMPOTENCY_KEY_PSEUDO_HEADER);
+        let parse_key = |index: usize| {
+            let key =
+                String::from_utf8(headers.remove(index).value.unwrap_or_default().into()).unwrap_or_default();
+            if (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&key.len()) {
+                return Ok(key);
+            }
+            let message = format!(
+                "invalid idempotency key of {} bytes: expected 1 to {MAX_IDEMPOTENCY_KEY_BYTES} bytes of text",
+                key.len()
+            );
+            Err(refuse(Reason::InvalidArgument, message))
+        };
+        let idempotency_key = key_index.map(parse_key).transpose()?;
+        let timestamp = timestamp.unwrap_or_else(|| SystemClock.now());
+        Ok(PreparedEvent {
+            event: meridian_batch::Event { key, value, headers, timestamp },
+            partition,
+            idempotency_key,
+        })
     }
 
     /// Adds trace context headers, unless the event already has a `traceparent` header.
@@ -83,6 +151,13 @@ impl Event {
     }
 }
 
+/// An event that is ready to be queued.
+pub(super) struct PreparedEvent {
+    pub(super) event: meridian_batch::Event,
+    pub(super) partition: Option<Partition>,
+    pub(super) idempotency_key: Option<String>,
+}
+
 /// The acknowledgement of a stored event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
@@ -94,7 +169,8 @@ pub struct Ack {
     pub hlc: Hlc,
     /// The regions in which the event is known to be durable.
     pub regions: Arc<[String]>,
-    /// Whether the event was deduplicated: an earlier attempt stored it, but the response was lost.
+    /// Whether the event was deduplicated: an earlier attempt stored it, but the response was lost, or its idempotency
+    /// key had been used.
     pub duplicate: bool,
     /// The time from `send` to the acknowledgement.
     pub latency: Duration,

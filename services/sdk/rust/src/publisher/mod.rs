@@ -19,7 +19,6 @@ mod wake;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use meridian_types::{Clock as _, SystemClock};
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -30,6 +29,7 @@ use tokio::task::coop::consume_budget;
 use self::core::{PublisherCore, PublisherSettings};
 use self::durability::DurabilityRequirement;
 pub use self::error::{PublishError, Stored};
+use self::event::PreparedEvent;
 pub use self::event::{Ack, Event};
 pub use self::failover::Failover;
 use self::failover::{FailoverRegions, ReachableRegion};
@@ -43,6 +43,8 @@ use crate::{PublisherOptions, SdkError};
 /// The bookkeeping overhead of one event, counted against the publisher's memory limit. It covers the `Delivery`
 /// future, the waiter and a share of the batch header.
 const EVENT_OVERHEAD_BYTES: usize = 128;
+/// The overhead of an event with an idempotency key, which is queued unencoded and has an outcome of its own.
+const IDEMPOTENT_EVENT_OVERHEAD_BYTES: usize = 512;
 /// The smallest publisher buffer. It fits an event of 1 MiB and the batch that carries it.
 const MIN_PUBLISHER_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
@@ -52,6 +54,11 @@ const MIN_PUBLISHER_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// order in which they were sent.
 ///
 /// Dropping the publisher abandons unacknowledged events, so call [`Publisher::flush`] first.
+///
+/// # Idempotency keys
+///
+/// Events with an [idempotency key](Event::with_idempotency_key) are sent in calls of their own. To preserve the order,
+/// a switch between events with and without such a key waits for the earlier acknowledgements.
 ///
 /// # Stream changes
 ///
@@ -89,6 +96,8 @@ pub(super) struct SharedPublisherState {
     wakers: PublisherTaskWakers,
     /// Signals that a producer session may be needed.
     session_needed: Notify,
+    /// Signals that events with idempotency keys may be ready to be sent.
+    idempotent_call_ready: Notify,
     /// Signals that acknowledgements or errors were delivered to waiting callers.
     outcomes_delivered: Notify,
     /// The first failure since the last flush.
@@ -151,6 +160,7 @@ impl Publisher {
             unacked_byte_permits: Semaphore::new(memory_limit_bytes),
             wakers: PublisherTaskWakers::default(),
             session_needed: Notify::new(),
+            idempotent_call_ready: Notify::new(),
             outcomes_delivered: Notify::new(),
             first_failure: Mutex::new(None),
             partition_refresh_needed: Notify::new(),
@@ -202,9 +212,8 @@ impl Publisher {
         let event = event.with_current_trace();
         // Yield occasionally, so that a caller that never has to wait does not starve other tasks.
         consume_budget().await;
-        let partition = event.partition;
-        let event = to_timestamped_batch_event(event);
-        let memory_cost_bytes = event_memory_cost_bytes(event.payload_bytes());
+        let memory_cost_bytes = event_memory_cost_bytes(&event);
+        let event = event.prepare()?;
         let permit = match self.shared.unacked_byte_permits.try_acquire_many(memory_cost_bytes) {
             Err(TryAcquireError::NoPermits) => {
                 self.shared.unacked_byte_permits.acquire_many(memory_cost_bytes).await.ok()
@@ -212,19 +221,15 @@ impl Publisher {
             permit => permit.ok(),
         };
         let permit = permit.ok_or_else(|| self.shared.closed_error())?;
-        let mut result = self.enqueue(&event, partition, memory_cost_bytes);
-        if let Err(PublishError::NoSuchPartition { .. }) = result {
-            // Partitions may have been added while the publisher was idle, so wait for a metadata refresh and try once
-            // more.
+        if event.partition.is_some_and(|partition| partition.0 >= self.partitions()) {
+            // Partitions may have been added while the publisher was idle, so wait for a metadata refresh.
             let mut refresh_count_rx = self.shared.partition_refresh_count.subscribe();
             self.shared.partition_refresh_needed.notify_one();
             let _ = refresh_count_rx.changed().await;
-            result = self.enqueue(&event, partition, memory_cost_bytes);
         }
-        if result.is_ok() {
-            permit.forget();
-        }
-        result
+        let delivery = self.enqueue(event, memory_cost_bytes)?;
+        permit.forget();
+        Ok(delivery)
     }
 
     /// Like [`Publisher::send`], but fails instead of waiting if the buffer is full.
@@ -234,14 +239,13 @@ impl Publisher {
     /// limit or the publisher has stopped.
     pub fn try_send(&self, event: Event) -> Result<Delivery, TrySendError> {
         let event = event.with_current_trace();
-        let memory_cost_bytes = event_memory_cost_bytes(event.size_bytes());
+        let memory_cost_bytes = event_memory_cost_bytes(&event);
         let permit = match self.shared.unacked_byte_permits.try_acquire_many(memory_cost_bytes) {
             Ok(permit) => permit,
             Err(TryAcquireError::NoPermits) => return Err(TrySendError::Full(Box::new(event))),
             Err(TryAcquireError::Closed) => return Err(self.shared.closed_error().into()),
         };
-        let partition = event.partition;
-        let result = self.enqueue(&to_timestamped_batch_event(event), partition, memory_cost_bytes);
+        let result = self.enqueue(event.prepare()?, memory_cost_bytes);
         match &result {
             Ok(_) => permit.forget(),
             // Refresh the partition count, so that a later call may succeed.
@@ -252,16 +256,21 @@ impl Publisher {
     }
 
     /// Queues an event whose memory is already reserved.
-    fn enqueue(
-        &self,
-        event: &meridian_batch::Event,
-        partition: Option<meridian_types::Partition>,
-        memory_cost_bytes: u32,
-    ) -> Result<Delivery, PublishError> {
+    fn enqueue(&self, event: PreparedEvent, memory_cost_bytes: u32) -> Result<Delivery, PublishError> {
         let now = shell::tokio_now();
         let accepted_event =
             AcceptedEvent { accepted_at: now, memory_cost_bytes: memory_cost_bytes as usize };
-        let push_result = self.shared.core.lock().push(now, event, partition, accepted_event)?;
+        let mut core = self.shared.core.lock();
+        if event.idempotency_key.is_some() || core.has_backlog() {
+            let delivery = core.push_to_backlog(now, event, accepted_event)?;
+            if core.pending_event_count() == 1 {
+                self.shared.idempotent_call_ready.notify_one();
+            }
+            return Ok(delivery);
+        }
+        let push_result = core.push(now, &event.event, event.partition, accepted_event);
+        drop(core);
+        let push_result = push_result?;
         if let Some(node) = push_result.node_to_wake {
             self.shared.wakers.wake_node(node, push_result.is_send_blocked);
         }
@@ -319,15 +328,20 @@ impl SharedPublisherState {
         let mut failure = self.first_failure.lock();
         let (outcomes, has_failed) = {
             let mut core = self.core.lock();
+            if core.is_idempotent_call_ready() {
+                self.idempotent_call_ready.notify_one();
+            }
             (core.take_outcomes(), core.fatal_error().is_some())
         };
         let has_outcomes = !outcomes.is_empty();
+        let mut released_bytes = 0;
         for outcome in outcomes {
             if let Err(error) = &outcome.result {
                 failure.get_or_insert_with(|| error.clone());
             }
-            self.unacked_byte_permits.add_permits(outcome.waiters.resolve(now, outcome.result));
+            released_bytes += outcome.waiters.resolve(now, outcome.result);
         }
+        self.unacked_byte_permits.add_permits(released_bytes);
         if has_failed {
             self.unacked_byte_permits.close();
         }
@@ -342,12 +356,8 @@ impl SharedPublisherState {
 }
 
 /// Returns the memory charged for an event. It is capped, so that a large event never waits for more space than exists.
-fn event_memory_cost_bytes(bytes: usize) -> u32 {
-    (bytes + EVENT_OVERHEAD_BYTES).min(MIN_PUBLISHER_BUFFER_BYTES) as u32
-}
-
-fn to_timestamped_batch_event(event: Event) -> meridian_batch::Event {
-    let Event { key, value, headers, timestamp, partition: _ } = event;
-    let timestamp = timestamp.unwrap_or_else(|| SystemClock.now());
-    meridian_batch::Event { key, value, headers, timestamp }
+fn event_memory_cost_bytes(event: &Event) -> u32 {
+    let overhead_bytes =
+        if event.has_idempotency_key() { IDEMPOTENT_EVENT_OVERHEAD_BYTES } else { EVENT_OVERHEAD_BYTES };
+    (event.size_bytes() + overhead_bytes).min(MIN_PUBLISHER_BUFFER_BYTES) as u32
 }

@@ -21,6 +21,8 @@ use crate::shell;
 
 /// The protobuf field number of `PublishBatchesRequest.batch`.
 const BATCH_FIELD_NUMBER: u32 = 4;
+/// The protobuf field number of `PublishBatchesRequest.batch_with_delivery_times`.
+const BATCH_WITH_DELIVERY_TIMES_FIELD_NUMBER: u32 = 10;
 
 /// The request body of a `PublishBatches` call.
 pub(super) struct RequestBody {
@@ -82,8 +84,12 @@ impl Body for RequestBody {
             return Poll::Ready(None);
         }
         let Some(mut request) = self.next_request() else { return Poll::Pending };
-        let batch = std::mem::take(&mut request.batch);
-        let message_prefix = encode_grpc_frame_head(&request, BATCH_FIELD_NUMBER, batch.len());
+        let (batch, field_number) = if request.batch.is_empty() {
+            (std::mem::take(&mut request.batch_with_delivery_times), BATCH_WITH_DELIVERY_TIMES_FIELD_NUMBER)
+        } else {
+            (std::mem::take(&mut request.batch), BATCH_FIELD_NUMBER)
+        };
+        let message_prefix = encode_grpc_frame_head(&request, field_number, batch.len());
         self.pending_batch = Some(batch);
         Poll::Ready(Some(Ok(Frame::data(message_prefix))))
     }

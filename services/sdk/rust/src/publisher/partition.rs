@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchLimits, BufferPool, Codec, Event, IdempotentProducer, ProducerSequence,
+    BatchBuilder, BatchError, BatchLimits, BufferPool, Codec, DELIVER_AT_HEADER, Event, IdempotentProducer,
+    ProducerSequence,
 };
 use meridian_types::{ProducerEpoch, ProducerId};
 
@@ -37,6 +38,7 @@ pub(super) struct ProducerSession {
 pub(super) struct PendingBatch<W> {
     builder: BatchBuilder,
     keyed_event_ranges: KeyedEventRanges,
+    has_delivery_times: bool,
     waiters: W,
 }
 
@@ -79,6 +81,7 @@ pub(super) struct SequencedBatch<W> {
     pub(super) event_count: u32,
     pub(super) bytes: Bytes,
     keyed_event_ranges: KeyedEventRanges,
+    pub(super) has_delivery_times: bool,
     /// The callers that wait for the batch's events, or `None` once the batch is acknowledged.
     waiters: Option<W>,
     pub(super) state: BatchState,
@@ -96,6 +99,7 @@ pub(super) struct OutgoingBatch {
     pub(super) bytes: Bytes,
     /// True if some of the batch's events were partitioned by key.
     pub(super) has_keyed_events: bool,
+    pub(super) has_delivery_times: bool,
     pub(super) abandon_term: u32,
 }
 
@@ -207,6 +211,7 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
             let open_batch = self.open_batch.get_or_insert_with(|| PendingBatch {
                 builder: BatchBuilder::new(self.codec).with_limits(limits),
                 keyed_event_ranges: KeyedEventRanges::default(),
+                has_delivery_times: false,
                 waiters: W::default(),
             });
             let pool_threshold_bytes = pool.min_pooled_batch_bytes();
@@ -218,6 +223,8 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
             match open_batch.builder.push(event) {
                 Ok(()) => {
                     open_batch.keyed_event_ranges.record_event(open_batch.builder.event_count() - 1, by_key);
+                    open_batch.has_delivery_times |=
+                        event.headers.iter().any(|header| header.key == DELIVER_AT_HEADER);
                     return Ok(open_batch.waiters.add(waiter));
                 }
                 Err(error) if error.is_full() && !open_batch.builder.is_empty() => self.close_open_batch(),
@@ -375,6 +382,7 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
             sequence: batch.sequence,
             bytes: batch.bytes.clone(),
             has_keyed_events,
+            has_delivery_times: batch.has_delivery_times,
             abandon_term: batch.abandon_term,
         }))
     }
@@ -394,7 +402,8 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
         if self.closed_batches.is_empty() {
             self.close_open_batch();
         }
-        let Some(PendingBatch { builder, keyed_event_ranges, waiters }) = self.closed_batches.pop_front()
+        let Some(PendingBatch { builder, keyed_event_ranges, has_delivery_times, waiters }) =
+            self.closed_batches.pop_front()
         else {
             return Ok(());
         };
@@ -412,6 +421,7 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
             event_count,
             bytes,
             keyed_event_ranges,
+            has_delivery_times,
             waiters,
             state,
             send_attempts,
@@ -550,7 +560,7 @@ impl<W: BatchWaiters> PartitionSendQueue<W> {
             };
             reclaimed_batches.push(BatchToRequeue { batch: bytes, keyed_event_ranges, waiters });
         }
-        for PendingBatch { builder, keyed_event_ranges, waiters } in self.closed_batches.drain(..) {
+        for PendingBatch { builder, keyed_event_ranges, waiters, .. } in self.closed_batches.drain(..) {
             // Skip compression, because the batch is decoded again immediately.
             let batch = builder.with_codec(Codec::None).build();
             let batch = batch.unwrap_or_else(|error| unreachable!("a closed batch must encode: {error}"));

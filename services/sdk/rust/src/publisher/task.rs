@@ -20,7 +20,7 @@ use super::failover::{FailoverRegions, ReachableRegion, RegionProbeResult};
 use super::outgoing::{BodyReplacingChannel, RequestBody};
 use super::timer::Timer;
 use super::wake::{ConnectionWaker, EndConnectionOnDrop};
-use crate::client::{Client, NodeIndex, event_client_with_service};
+use crate::client::{Client, NodeIndex, event_client_with_service, try_publish_once};
 use crate::shell::{self, await_and_clear};
 
 /// The minimum time between two requests for the partition count.
@@ -138,13 +138,44 @@ struct ReconnectBackoff {
 pub(super) async fn send_batches(shared: Arc<SharedPublisherState>, mut regions: FailoverRegions) {
     loop {
         let mut connections = JoinSet::new();
-        let Some(target) = send_batches_until_failover(&shared, &regions, &mut connections).await else {
-            return;
+        let target = tokio::select! {
+            biased;
+            target = send_batches_until_failover(&shared, &regions, &mut connections) => target,
+            () = send_idempotent_events(&shared, regions.client()) => None,
         };
+        let Some(target) = target else { return };
         // Close the connections to the previous region first, so that they take no more requests from the core.
         connections.shutdown().await;
         regions.switch_to(target);
         shared.fail_over(&regions, target);
+    }
+}
+
+/// Sends the events that have idempotency keys, until the publisher stops.
+async fn send_idempotent_events(shared: &SharedPublisherState, client: &Client) {
+    loop {
+        let call = shared.core.lock().next_idempotent_call();
+        let Some((request, timeout)) = call else {
+            shared.idempotent_call_ready.notified().await;
+            continue;
+        };
+        // Start the timers for progress and failover.
+        shared.wakers.wake_all();
+        let (node, result) = Box::pin(try_publish_once(client, request, timeout)).await;
+        if result.is_err()
+            && let Some(error) = client.fatal_connect_error()
+        {
+            return shared.fail(error.into());
+        }
+        let delay = shared.core.lock().on_idempotent_result(shell::tokio_now(), node, result);
+        if shared.tick() {
+            return;
+        }
+        if !delay.is_zero() {
+            // The error may call for an immediate failover.
+            shared.wakers.wake_all();
+            tokio::time::sleep(delay).await;
+        }
     }
 }
 

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_sdk::fake::FakeBus;
-use meridian_sdk::types::{Offset, Timestamp};
+use meridian_sdk::types::{Clock as _, Offset, SystemClock, Timestamp};
 use meridian_sdk::v1::get_queued_event_response::State;
 use meridian_sdk::{
     Client, ConsumedEvent, ConsumerOptions, Event, GroupOptions, Item, Job, JobError, PublisherOptions,
-    Reason, SdkError, StartFrom, WorkerOptions, v1,
+    Reason, SdkError, StartFrom, Stored, WorkerOptions, v1,
 };
 use tokio::time::Instant;
 
@@ -199,4 +199,55 @@ async fn updates_keep_the_home() {
     admin.update_stream("orders", settings(3), 2).await.unwrap();
     assert_eq!(admin.home_region("orders").await.unwrap().as_deref(), Some("us"));
     assert_eq!(admin.home_region("clicks").await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn idempotency_key_is_remembered_across_publishers_for_a_day() {
+    let client = FakeBus::new().with_stream("orders", 2).client();
+    let publish_once = async |key: &str, value: &'static str| {
+        let publisher = client.publisher("orders", PublisherOptions::default()).await.unwrap();
+        publisher.send(Event::new(value).with_idempotency_key(key)).await?.await
+    };
+    let (first, repeat) = (publish_once("a", "1").await.unwrap(), publish_once("a", "1").await.unwrap());
+    assert_eq!((first.duplicate, repeat.duplicate, repeat.hlc), (false, true, first.hlc));
+    for (key, fault) in [("a", "different event"), ("", "1 to 256 bytes")] {
+        let error = publish_once(key, "2").await.unwrap_err();
+        assert!(error.to_string().contains(fault) && error.stored() == Stored::No, "{error}");
+    }
+    tokio::time::advance(24 * 60 * MINUTE).await;
+    assert!(!publish_once("a", "2").await.unwrap().duplicate);
+    let events = read_events(&client, "orders", StartFrom::Start, 2).await;
+    assert_eq!((value_texts(&events), events[0].headers.len()), (vec!["1", "2"], 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_waits_for_its_delivery_time() {
+    let client = FakeBus::new().with_stream("jobs", 1).client();
+    let (started_at, now) = (Instant::now(), SystemClock.now());
+    let in_days = |days: u64| Event::new("later").deliver_at(Timestamp(now.0 + days * 86_400_000));
+    client.admin().put_queue("jobs", "q", v1::QueueSettings::default(), StartFrom::Start).await.unwrap();
+    let publisher = client.publisher("jobs", PublisherOptions::default()).await.unwrap();
+    assert!(publisher.send(in_days(31)).await.unwrap_err().to_string().contains("30 days"));
+    publisher.send(in_days(1)).await.unwrap().await.unwrap();
+    let scheduled = client.admin().scheduled_events("jobs", "q", 0).await.unwrap();
+    assert_eq!(Vec::from_iter(scheduled.iter().map(|event| event.deliver_at_ms)), [now.0 + 86_400_000]);
+    tokio::time::advance((24 * 60 - 2) * MINUTE).await;
+    let worker = client.queue_worker("jobs", "q", WorkerOptions::default());
+    let stopper = worker.stopper();
+    let handler = move |_: Job| {
+        stopper.stop();
+        async { Ok(()) }
+    };
+    worker.run(handler).await.unwrap();
+    assert!(started_at.elapsed() >= 24 * 60 * MINUTE);
+}
+
+#[tokio::test]
+async fn filters_are_refused() {
+    let client = FakeBus::new().with_stream("orders", 1).client();
+    let mut consumer = client.consumer("orders", ConsumerOptions::default()).unwrap().filter("true");
+    let member = client.group_consumer("orders", "g", GroupOptions::default().filter("true")).await;
+    for message in [consumer.next().await.unwrap_err().to_string(), member.err().unwrap().to_string()] {
+        assert!(message.contains("does not support filters"), "{message}");
+    }
 }

@@ -94,6 +94,23 @@ async fn cut_connections_cause_no_loss_or_duplicates() {
 }
 
 #[tokio::test]
+async fn events_with_and_without_idempotency_keys_keep_their_order_across_cuts() {
+    let server = FakeServer::start(1, PARTITIONS);
+    let proxy = CutProxy::start(server.address, 1, 40_000).await;
+    let publisher =
+        client(std::slice::from_ref(&proxy.endpoint)).publisher("s", small_batch_options()).await.unwrap();
+    let mut deliveries = Vec::new();
+    for (index, event) in keyed_events(4000).enumerate() {
+        let event = if index % 100 < 80 { event.with_idempotency_key(index.to_string()) } else { event };
+        deliveries.push(publisher.send(event).await.unwrap());
+    }
+    publisher.flush().await.unwrap();
+    assert_eq!(publisher.unacknowledged(), 0);
+    assert_stored(&server, &futures::future::try_join_all(deliveries).await.unwrap());
+    assert!(proxy.cut_connection_count() > 3, "{} cuts", proxy.cut_connection_count());
+}
+
+#[tokio::test]
 async fn follows_partition_increase() {
     let server = FakeServer::start(5, 1);
     let client = client(&[server.endpoint()]);

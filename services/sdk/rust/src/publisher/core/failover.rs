@@ -6,9 +6,7 @@
 
 use std::time::Instant;
 
-use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
-use meridian_wire::v1::{self, PublishBatchesResponse};
-use meridian_wire::{ALLOWED_REGIONS_DETAIL_KEY, Reason};
+use meridian_wire::{ALLOWED_REGIONS_DETAIL_KEY, Reason, v1};
 
 use super::super::error::{PublishError, Stored};
 use super::super::partition::{DiscardedBatch, PartitionSendQueue};
@@ -46,16 +44,16 @@ impl RegionHealth {
         self.is_out_of_service = true;
     }
 
-    /// Updates the health from a response.
-    pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
-        let is_out_of_service = match &response.result {
-            Some(BatchOutcome::Error(error)) => {
+    /// Updates the health from a response, given its error.
+    pub(super) fn on_result(&mut self, now: Instant, error: Option<&v1::Error>) {
+        let is_out_of_service = match error {
+            Some(error) => {
                 let has_left_stream = error.metadata.contains_key(ALLOWED_REGIONS_DETAIL_KEY);
                 self.is_being_removed |= has_left_stream || is_region_removal_error(error);
                 has_left_stream
                     || REGION_UNAVAILABLE_REASONS.iter().any(|reason| error.reason == reason.as_str())
             }
-            _ => false,
+            None => false,
         };
         if is_out_of_service {
             self.is_out_of_service = true;
@@ -84,6 +82,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
     pub(crate) fn can_fail_over_immediately(&self) -> bool {
         self.region_health.is_being_removed
             && self.partitions.iter().all(PartitionSendQueue::are_all_outcomes_known)
+            && self.backlog.possibly_stored_count() == 0
     }
 
     /// Restarts the failover timer, because the region has proved to be up.
@@ -93,6 +92,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
 
     fn drop_connections(&mut self, now: Instant) {
         self.connections.clear();
+        self.backlog.abandon_call();
         self.in_flight_requests.clear();
         self.partitions.iter_mut().for_each(PartitionSendQueue::on_disconnected);
         // If the stream was recreated, finish switching to the new stream now. The switch waits for outstanding
@@ -115,8 +115,11 @@ impl<W: BatchWaiters> PublisherCore<W> {
             return;
         }
         let leave_region = |partition: &mut PartitionSendQueue<W>| partition.leave_region(allow_duplicates);
-        let possibly_stored_batches: Vec<DiscardedBatch<W>> =
+        let mut possibly_stored_batches: Vec<DiscardedBatch<W>> =
             self.partitions.iter_mut().flat_map(leave_region).collect();
+        if !allow_duplicates {
+            possibly_stored_batches.extend(self.backlog.discard(true));
+        }
         let error = PublishError::Stalled {
             waited: now.saturating_duration_since(self.region_health.last_served_at),
             events: self.pending_event_count,
@@ -130,6 +133,7 @@ impl<W: BatchWaiters> PublisherCore<W> {
         // Put the events that have not failed into new batches, to be sent under a new producer session.
         (self.producer_session, self.is_repartitioning, self.stream_missing_since) = (None, true, None);
         self.requeue_events_if_drained(now);
+        self.release_ordinary_events(now);
         self.node_errors.clear();
         self.reset_failover_timer(now);
     }

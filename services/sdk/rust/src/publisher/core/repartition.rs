@@ -19,7 +19,7 @@ use crate::publisher::receipt::BatchWaiters;
 
 /// Maximum number of consecutive contract violations that fail only the invalid event. Each costs a round trip, so a
 /// further violation fails all of the partition's pending events.
-const MAX_CONSECUTIVE_CONTRACT_VIOLATIONS: u32 = 100;
+pub(super) const MAX_CONSECUTIVE_CONTRACT_VIOLATIONS: u32 = 100;
 
 impl<W: BatchWaiters> PublisherCore<W> {
     /// Returns the number of partitions that events can be sent to.

@@ -20,7 +20,7 @@ use crate::publisher::receipt::BatchWaiters;
 const SEQUENCE_ERROR_RETRY_TIME_AND_COUNT: (Duration, u32) = (Duration::from_secs(5), 4);
 
 /// How long to wait for a deleted stream to be recreated.
-const STREAM_RECREATION_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const STREAM_RECREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<W: BatchWaiters> PublisherCore<W> {
     pub(crate) fn on_response(&mut self, now: Instant, response: PublishBatchesResponse) {
@@ -29,7 +29,11 @@ impl<W: BatchWaiters> PublisherCore<W> {
         if self.in_flight_requests.get(&response.request_id).is_some_and(|attempt| !attempt.is_abandoned) {
             self.on_partition_count(now, repartition::reported_partition_count(&response));
         }
-        self.region_health.on_response(now, &response);
+        let error = match &response.result {
+            Some(BatchOutcome::Error(error)) => Some(error),
+            _ => None,
+        };
+        self.region_health.on_result(now, error);
         self.apply_response(now, response);
         self.requeue_events_if_drained(now);
     }
@@ -62,7 +66,8 @@ impl<W: BatchWaiters> PublisherCore<W> {
             return;
         };
         let BatchState::Sent { was_oldest_unacked } = batch.state else { return };
-        let (events, attempt_count) = (batch.event_count, batch.send_attempts);
+        let (events, attempt_count, has_delivery_times) =
+            (batch.event_count, batch.send_attempts, batch.has_delivery_times);
         let error = match response.result {
             Some(BatchOutcome::Published(published)) => match parse_ack(&published, index, events) {
                 Ok(position) => {
@@ -142,6 +147,13 @@ impl<W: BatchWaiters> PublisherCore<W> {
                 let abandon_term = error.metadata.get("abandon_term").and_then(|term| term.parse().ok());
                 self.should_wake_tasks = true;
                 return partition.on_partitions_changed(sequence, abandon_term);
+            }
+            // An older node does not read `batch_with_delivery_times`, and so finds an empty batch.
+            CallFailure::Rejected(mut error)
+                if has_delivery_times && error.reason == Reason::BadBatch && error.metadata.is_empty() =>
+            {
+                error.message += "; the node may run a release older than 0.4.0, which has no delivery times";
+                error
             }
             CallFailure::Rejected(error) => error,
             CallFailure::NonMeridianResponse { code, message } => {

@@ -159,6 +159,13 @@ impl EventService for Node {
         self.bus.service().publish(request).await
     }
 
+    async fn publish_once(
+        &self,
+        request: Request<v1::PublishOnceRequest>,
+    ) -> Result<Response<v1::PublishResponse>, Status> {
+        self.bus.service().publish_once(request).await
+    }
+
     async fn init_producer(
         &self,
         request: Request<v1::InitProducerRequest>,

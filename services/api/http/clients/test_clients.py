@@ -65,9 +65,11 @@ class ClientTests(unittest.TestCase):
         page = Path("docs/develop/http.md").read_text()
         output = run("bash", "-euc", "".join(re.findall(r"```sh\n(.*?)```", page, re.S)))
         responses = re.findall(r"^\{.*", output + page, re.M)
-        self.assertEqual(len(responses), 6)
+        self.assertEqual(len(responses), 8)
         for response in responses:
             validate("Success", response)
+        first, repeat = (json.loads(response)["results"][0] for response in responses[2:4])
+        self.assertEqual((repeat["position"]["hlc"], repeat["duplicate"]), (first["position"]["hlc"], True))
         records = read("orders")
         self.assertEqual([record.key for record in records], [b"ada", None, b"\xff", b"bob", None, None])
         values = [b'{"order": 1, "amount": 9.50}', b"refund 1", b"\0\xff"]

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use http::HeaderMap;
 use http::header::CONTENT_TYPE;
+use meridian_batch::{DELIVER_AT_HEADER, parse_rfc3339};
 use meridian_wire::v1;
 use percent_encoding::percent_decode;
 
@@ -15,6 +16,7 @@ use crate::json::object_fields;
 pub(crate) const HTTP_HEADER_PREFIX: &str = "ce-";
 pub(crate) const MEDIA_TYPE_PREFIX: &str = "application/cloudevents";
 const CONTENT_TYPE_ATTRIBUTE: &str = "datacontenttype";
+const DELIVERY_TIME_ATTRIBUTE: &str = "deliverat";
 
 /// Returns a content type in lower case and without its parameters.
 pub(crate) fn media_type(content_type: &str) -> String {
@@ -41,7 +43,7 @@ pub(crate) fn decode_binary_event(headers: &HeaderMap) -> Result<v1::Event, Stri
 }
 
 /// Decodes a header value if it is a quoted string (RFC 9110, section 5.6.4).
-fn unquote(value: &[u8]) -> Vec<u8> {
+pub(crate) fn unquote(value: &[u8]) -> Vec<u8> {
     let [b'"', quoted @ .., b'"'] = value else { return value.to_vec() };
     let mut bytes = quoted.iter().copied();
     std::iter::from_fn(|| bytes.next().and_then(|byte| if byte == b'\\' { bytes.next() } else { Some(byte) }))
@@ -89,8 +91,11 @@ fn to_kafka_event(attributes: BTreeMap<String, String>, value: Option<Bytes>) ->
     let mut headers = Vec::new();
     for (name, value) in attributes {
         check_attribute(&name, &value)?;
-        let key =
-            if name == CONTENT_TYPE_ATTRIBUTE { "content-type".to_owned() } else { format!("ce_{name}") };
+        let key = match name.as_str() {
+            CONTENT_TYPE_ATTRIBUTE => "content-type".to_owned(),
+            DELIVERY_TIME_ATTRIBUTE => DELIVER_AT_HEADER.to_owned(),
+            _ => format!("ce_{name}"),
+        };
         headers.push(v1::Header { key, value: Some(value.into()) });
     }
     Ok(v1::Event { key, value, headers, ..v1::Event::default() })
@@ -100,7 +105,9 @@ fn to_kafka_event(attributes: BTreeMap<String, String>, value: Option<Bytes>) ->
 fn check_attribute(name: &str, value: &str) -> Result<(), String> {
     let expected = match name {
         "specversion" if value != "1.0" => "\"1.0\"",
-        "time" if !is_rfc3339(value) => "an RFC 3339 time, such as 2026-06-15T12:00:00Z",
+        "time" if parse_rfc3339(value.as_bytes()).is_none() => {
+            "an RFC 3339 time, such as 2026-06-15T12:00:00Z"
+        }
         "subject" | "dataschema" | CONTENT_TYPE_ATTRIBUTE if value.is_empty() => "a non-empty string",
         CONTENT_TYPE_ATTRIBUTE if media_type(value).starts_with(MEDIA_TYPE_PREFIX) => {
             "data that is not itself a CloudEvent"
@@ -112,12 +119,4 @@ fn check_attribute(name: &str, value: &str) -> Result<(), String> {
         _ => return Ok(()),
     };
     Err(format!("invalid attribute {name:?}: expected {expected}"))
-}
-
-fn is_rfc3339(text: &str) -> bool {
-    // jiff also accepts other forms of ISO 8601.
-    matches!(text.as_bytes().get(10..17), Some([b'T' | b't', _, _, b':', _, _, b':']))
-        && matches!(text.as_bytes(), [.., b'Z' | b'z'] | [.., b'+' | b'-', _, _, b':', _, _])
-        && !text.contains(',')
-        && text.parse::<jiff::Timestamp>().is_ok()
 }

@@ -45,6 +45,9 @@ impl From<ApiError> for HttpError {
         let status = match (cause.reason, cause.reason.code()) {
             (Reason::EventTooLarge | Reason::BatchTooLarge, _) => StatusCode::PAYLOAD_TOO_LARGE,
             (Reason::QuotaExceeded, _) => StatusCode::TOO_MANY_REQUESTS,
+            _ if cause.metadata.get("cause").is_some_and(|cause| cause == "idempotency_key_reused") => {
+                StatusCode::UNPROCESSABLE_ENTITY
+            }
             (_, Code::InvalidArgument | Code::OutOfRange) => StatusCode::BAD_REQUEST,
             (_, Code::Unauthenticated) => StatusCode::UNAUTHORIZED,
             (_, Code::PermissionDenied) => StatusCode::FORBIDDEN,

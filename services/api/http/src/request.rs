@@ -1,4 +1,4 @@
-//! Converts an HTTP request to a `PublishRequest`: first its head, and then its body.
+//! Converts an HTTP request to a gRPC request: first its head, and then its body.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -14,6 +14,7 @@ use crate::cloud_events::{
     HTTP_HEADER_PREFIX, MEDIA_TYPE_PREFIX, decode_binary_event, decode_structured_event, media_type,
 };
 use crate::error::HttpError;
+use crate::idempotency::{PublishCall, parse_key_header};
 use crate::json::array_items;
 use crate::json_events::decode_json_event;
 
@@ -31,6 +32,7 @@ enum BodyFormat {
 /// A publish request whose body has not been read.
 pub(crate) struct PublishHead {
     request: v1::PublishRequest,
+    idempotency_key: Option<String>,
     format: BodyFormat,
     pub content_length: Option<usize>,
 }
@@ -54,27 +56,23 @@ impl PublishHead {
         if head.method != Method::POST {
             return Err(HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "unsupported method: expected POST"));
         }
-        if headers.contains_key("idempotency-key") {
-            return Err(HttpError::bad_request(
-                "this node does not support Idempotency-Key, so a retry could store the events twice; remove the \
-                 header if duplicates are acceptable",
-            ));
-        }
         Ok(Self {
             request: parse_query(stream, head.uri.query().unwrap_or_default())
                 .map_err(HttpError::bad_request)?,
+            idempotency_key: parse_key_header(headers).map_err(HttpError::bad_request)?,
             format: body_format(headers)?,
             content_length: headers.get("content-length").and_then(|value| value.to_str().ok()?.parse().ok()),
         })
     }
 
-    pub fn with_body(self, body: Bytes) -> Result<v1::PublishRequest, HttpError> {
+    pub fn with_body(self, body: Bytes) -> Result<PublishCall, HttpError> {
         let invalid_json = |error: serde_json::Error| {
             HttpError::bad_request(format!("invalid JSON in the request body: {error}"))
         };
         let without_bom = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body[..]);
         let parse_body =
             || serde_json::from_slice::<&RawValue>(without_bom).map(RawValue::get).map_err(invalid_json);
+        let decode_cloud_event = |json: &str| decode_structured_event(json).map(without_key);
         let events = match self.format {
             BodyFormat::Json => match parse_body()? {
                 json if json.starts_with('[') => {
@@ -82,15 +80,15 @@ impl PublishHead {
                 }
                 json => decode_events(&[json], decode_json_event)?,
             },
-            BodyFormat::StructuredCloudEvent => decode_events(&[parse_body()?], decode_structured_event)?,
+            BodyFormat::StructuredCloudEvent => decode_events(&[parse_body()?], decode_cloud_event)?,
             BodyFormat::CloudEventBatch => {
-                decode_events(&array_items(parse_body()?).map_err(invalid_json)?, decode_structured_event)?
+                decode_events(&array_items(parse_body()?).map_err(invalid_json)?, decode_cloud_event)?
             }
             BodyFormat::BinaryCloudEvent(event) => {
-                vec![v1::Event { value: (!body.is_empty()).then_some(body), ..*event }]
+                vec![without_key(v1::Event { value: (!body.is_empty()).then_some(body), ..*event })]
             }
         };
-        Ok(v1::PublishRequest { events, ..self.request })
+        PublishCall::new(self.request, events, self.idempotency_key)
     }
 }
 
@@ -100,10 +98,14 @@ pub(crate) fn is_from_web_page(headers: &HeaderMap) -> bool {
     headers.contains_key("origin") || headers.contains_key("sec-fetch-site")
 }
 
+fn without_key(event: v1::Event) -> v1::IdempotentEvent {
+    v1::IdempotentEvent { idempotency_key: String::new(), event: Some(event) }
+}
+
 fn decode_events(
     items: &[&str],
-    decode: fn(&str) -> Result<v1::Event, String>,
-) -> Result<Vec<v1::Event>, HttpError> {
+    decode: fn(&str) -> Result<v1::IdempotentEvent, String>,
+) -> Result<Vec<v1::IdempotentEvent>, HttpError> {
     if items.len() > MAX_PUBLISH_EVENTS {
         return Err(HttpError::too_large("events", MAX_PUBLISH_EVENTS));
     }
@@ -112,7 +114,7 @@ fn decode_events(
         let event = decode(json).map_err(|fault| {
             HttpError::bad_request(format!("event {index}: {fault}")).cause.with("event_index", index)
         })?;
-        header_count += event.headers.len();
+        header_count += event.event.as_ref().map_or(0, |event| event.headers.len());
         if header_count > MAX_PUBLISH_HEADERS {
             return Err(HttpError::too_large("event headers", MAX_PUBLISH_HEADERS));
         }

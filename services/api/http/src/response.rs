@@ -27,6 +27,9 @@ pub(crate) fn results_response(results: Vec<v1::EventResult>) -> Response<String
         let error = match result.result {
             Some(Outcome::Position(position)) => {
                 item["position"] = position_json(&position);
+                if result.duplicate {
+                    item["duplicate"] = true.into();
+                }
                 durability_error(&position)
             }
             Some(Outcome::Error(error)) => Some(ApiError::from_message(&error)),
@@ -59,7 +62,7 @@ fn durability_error(position: &v1::Position) -> Option<ApiError> {
     (position.missing_regions > 0).then(|| {
         let message = format!(
             "the event is stored in {}, but {} of the required regions did not confirm it before the deadline. \
-             Mirroring continues, and a retry would store the event twice",
+             Mirroring continues, and a retry without an idempotency key would store the event twice",
             position.regions.join(", "),
             position.missing_regions
         );

@@ -11,25 +11,33 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Uri, Version};
 use http_body::Frame;
-use http_body_util::{BodyExt as _, StreamBody};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use meridian_gateway::Gateway;
 use meridian_gateway::gateway::observed_clients::ClientSoftware;
+use meridian_gateway::publish::once::BatchUnderOneKey;
 use meridian_transport::call_limits::CallKind;
 use meridian_transport::listener::MAX_HEADER_BYTES;
 use meridian_transport::metering::RequestLimitService;
 use meridian_transport::request_messages::{RequestMessage, RequestMessages};
 use meridian_wire::{ApiError, GRPC_PREFIX_BYTES, Message as _, REQUEST_ID_KEY, Reason, v1};
+use tokio::sync::oneshot;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 use tower::{Layer as _, Service};
 
 use crate::error::HttpError;
+use crate::idempotency::{KeyScope, PublishCall};
 use crate::request::{MAX_BODY_BYTES, OPENAPI_PATH, PublishHead, is_from_web_page};
 use crate::response::{error_response, json_response, results_response};
 
 /// Time allowed to receive a body. As in gRPC, one second is added for each MiB.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
+
+const PUBLISH_PATH: &str = "/meridian.v1.EventService/Publish";
+const PUBLISH_ONCE_PATH: &str = "/meridian.v1.EventService/PublishOnce";
+/// tonic decodes only this empty message. See `RequestMessages`.
+const PLACEHOLDER_MESSAGE: Bytes = Bytes::from_static(&[0; GRPC_PREFIX_BYTES]);
 
 /// Serves gRPC calls and HTTP publishes, within the same request and memory limits.
 #[derive(Clone)]
@@ -116,17 +124,34 @@ impl HttpApi {
         // Unset if the call is rejected before it reads its message, for example because authentication fails.
         let read_result = Arc::new(OnceLock::<Result<(), HttpError>>::new());
         let (api, result_slot) = (self.clone(), read_result.clone());
+        let (keyed_message_tx, mut keyed_message) = oneshot::channel();
         let messages = RequestMessages::from_extensions(&head.extensions);
         let lazy_frame = async move {
-            let result = api.read_message(publish, body).await.map(|message| messages.push(message));
-            match result_slot.get_or_init(|| result) {
-                // tonic decodes only an empty placeholder. See `RequestMessages`.
-                Ok(()) => Ok(Frame::data(Bytes::from_static(&[0; GRPC_PREFIX_BYTES]))),
-                Err(error) => Err(Status::from(error.cause.clone())),
+            let result = api.read_message(publish, body).await;
+            let _ = result_slot.set(result.as_ref().map(drop).map_err(HttpError::clone));
+            match result.map_err(|error| Status::from(error.cause))? {
+                (message, None) => {
+                    messages.push(message);
+                    Ok(Frame::data(PLACEHOLDER_MESSAGE))
+                }
+                // The caller is authenticated before the body is read, but only the body shows which RPC it needs.
+                (message, Some(keys)) => {
+                    let _ = keyed_message_tx.send((message, keys));
+                    Err(Status::aborted("the request continues as PublishOnce"))
+                }
             }
         };
-        let call = publish_call(head, Body::new(StreamBody::new(lazy_frame.boxed().into_stream())));
-        let Ok(reply) = self.routes.clone().call(call).await;
+        let lazy_body = Body::new(StreamBody::new(lazy_frame.boxed().into_stream()));
+        let Ok(mut reply) = self.routes.clone().call(grpc_call(&head, PUBLISH_PATH, lazy_body)).await;
+        if let Ok((message, keys)) = keyed_message.try_recv() {
+            RequestMessages::from_extensions(&head.extensions).push(message);
+            let mut call = grpc_call(&head, PUBLISH_ONCE_PATH, Body::new(Full::new(PLACEHOLDER_MESSAGE)));
+            if keys == KeyScope::Batch {
+                call.extensions_mut().insert(BatchUnderOneKey);
+            }
+            let Ok(keyed_reply) = self.routes.clone().call(call).await;
+            reply = keyed_reply;
+        }
         let (reply, reply_body) = reply.into_parts();
         let mut response = match (read_results(&reply.headers, reply_body).await, read_result.get()) {
             (_, Some(Err(error))) => self.reject(error),
@@ -148,7 +173,11 @@ impl HttpApi {
     }
 
     /// Reserves memory for the whole body, so that half-read bodies cannot block each other, and then decodes it.
-    async fn read_message(&self, head: PublishHead, body: Body) -> Result<RequestMessage, HttpError> {
+    async fn read_message(
+        &self,
+        head: PublishHead,
+        body: Body,
+    ) -> Result<(RequestMessage, Option<KeyScope>), HttpError> {
         let max_bytes = head.content_length.unwrap_or(MAX_BODY_BYTES);
         if max_bytes > MAX_BODY_BYTES {
             return Err(HttpError::too_large("bytes", MAX_BODY_BYTES));
@@ -164,12 +193,15 @@ impl HttpApi {
                 format!("the request body did not arrive within {timeout:?}; try again, or send less");
             HttpError::new(StatusCode::REQUEST_TIMEOUT, message)
         })??;
-        let bytes = Bytes::from(head.with_body(body)?.encode_to_vec());
+        let (bytes, keys) = match head.with_body(body)? {
+            PublishCall::Publish(request) => (Bytes::from(request.encode_to_vec()), None),
+            PublishCall::PublishOnce(request, keys) => (Bytes::from(request.encode_to_vec()), Some(keys)),
+        };
         let needed_bytes = CallKind::Publish.required_permit_bytes(bytes.len() as u64)?;
         if needed_bytes > reserved_bytes {
             permit.merge(budget.acquire_with_timeout(needed_bytes - reserved_bytes, "requests").await?);
         }
-        Ok(RequestMessage { bytes, memory_permit: permit.split(needed_bytes) })
+        Ok((RequestMessage { bytes, memory_permit: permit.split(needed_bytes) }, keys))
     }
 }
 
@@ -189,11 +221,11 @@ async fn read_body(mut body: Body, max_bytes: usize) -> Result<Bytes, HttpError>
 }
 
 /// Builds the gRPC request. It inherits the connection, with its client certificate, but no cookies.
-fn publish_call(head: Parts, body: Body) -> Request<Body> {
+fn grpc_call(head: &Parts, path: &'static str, body: Body) -> Request<Body> {
     let mut call = Request::new(body);
     *call.method_mut() = Method::POST;
-    *call.uri_mut() = Uri::from_static("/meridian.v1.EventService/Publish");
-    *call.extensions_mut() = head.extensions;
+    *call.uri_mut() = Uri::from_static(path);
+    *call.extensions_mut() = head.extensions.clone();
     for name in [AUTHORIZATION, HeaderName::from_static(REQUEST_ID_KEY)] {
         if let Some(value) = head.headers.get(&name) {
             call.headers_mut().insert(name, value.clone());

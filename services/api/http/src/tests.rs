@@ -8,6 +8,7 @@ use meridian_wire::{ApiError, MAX_PUBLISH_EVENTS, Reason, v1};
 use serde_json::Value;
 
 use crate::error::HttpError;
+use crate::idempotency::{KeyScope, PublishCall};
 use crate::request::PublishHead;
 use crate::response::results_response;
 
@@ -17,6 +18,13 @@ const BATCH: &str = "content-type: application/cloudevents-batch+json";
 const BINARY: &str = "ce-specversion: 1.0\nce-id: 1\nce-source: /s\nce-type: t";
 
 fn decode(query: &str, headers: &str, body: &str) -> Result<v1::PublishRequest, HttpError> {
+    decode_call(query, headers, body).map(|call| match call {
+        PublishCall::Publish(request) => request,
+        PublishCall::PublishOnce(..) => panic!("the request has no idempotency keys: {call:?}"),
+    })
+}
+
+fn decode_call(query: &str, headers: &str, body: &str) -> Result<PublishCall, HttpError> {
     let mut request = http::Request::post(format!("/v1/streams/orders/events?{query}"));
     for (name, value) in headers.lines().map(|line| line.split_once(": ").unwrap()) {
         request = request.header(name, value);
@@ -118,7 +126,8 @@ fn refuses_invalid_heads() {
         ("content-type: application/x-www-form-urlencoded", 415, "curl --json"),
         ("content-type: application/cloudevents+avro", 415, "avro"),
         ("content-encoding: gzip", 415, "uncompressed"),
-        ("idempotency-key: 1", 400, "Idempotency-Key"),
+        ("idempotency-key: \"\"", 400, "1 to 256 bytes"),
+        ("idempotency-key: 1\nidempotency-key: 2", 400, "twice"),
         ("origin: null", 403, "web pages"),
         ("sec-fetch-site: same-origin", 403, "web pages"),
         ("ce-id: 2", 400, "twice"),
@@ -184,8 +193,9 @@ fn response_succeeds_only_if_every_event_does() {
         ([failed(Reason::BadBatch), failed(Reason::NotLeader)], 400, [Some(true), Some(false), Some(true)]),
         ([failed(Reason::DiskFull), failed(Reason::BadBatch)], 503, [Some(false); 3]),
     ] {
-        let response =
-            results_response(outcomes.map(|outcome| v1::EventResult { result: Some(outcome) }).into());
+        let response = results_response(
+            outcomes.map(|outcome| v1::EventResult { result: Some(outcome), duplicate: false }).into(),
+        );
         let body: Value = serde_json::from_str(response.body()).unwrap();
         assert_eq!(response.status(), status);
         let levels = [&body, &body["results"][0], &body["results"][1]];
@@ -195,4 +205,41 @@ fn response_succeeds_only_if_every_event_does() {
             assert_eq!(body["results"][0]["position"]["offset"], "18446744073709551615");
         }
     }
+}
+
+#[test]
+fn idempotency_keys_come_from_the_header_or_from_every_event() {
+    let (plain, keyed) = (r#"{"value":1}"#, r#"{"value":1,"idempotency_key":"a"}"#);
+    for (header, event, key, expected_scope) in [
+        ("", keyed, "a", KeyScope::Event),
+        ("idempotency-key: b c", plain, "b c", KeyScope::Batch),
+        (r#"idempotency-key: "b\"c""#, plain, "b\"c", KeyScope::Batch),
+    ] {
+        let call = decode_call("regions=2", &format!("{JSON}\n{header}"), &format!("[{event},{event}]"));
+        let Ok(PublishCall::PublishOnce(request, scope)) = call else { panic!("{call:?}") };
+        let keys = Vec::from_iter(request.events.iter().map(|event| event.idempotency_key.as_str()));
+        assert_eq!((keys, scope, request.durability.unwrap().regions), (vec![key; 2], expected_scope, 2));
+    }
+    assert_refused(decode("", JSON, &format!("[{keyed},{plain}]")), 400, "only some events");
+    assert_refused(decode("", &format!("{JSON}\nidempotency-key: b"), keyed), 400, "only one kind");
+    assert_refused(decode("", JSON, r#"{"value":1,"idempotency_key":""}"#), 400, "1 to 256 bytes");
+}
+
+#[test]
+fn delivery_time_becomes_a_header_in_every_format() {
+    let time = "2026-06-15T12:00:00Z";
+    for (headers, body, expected) in [
+        (
+            JSON.to_owned(),
+            r#"{"deliver_at":1781524800000,"headers":{},"value":1}"#.to_owned(),
+            "1781524800000",
+        ),
+        (JSON.to_owned(), format!(r#"{{"deliver_at":"{time}","value":1}}"#), time),
+        (STRUCTURED.to_owned(), cloud_event(&format!(r#""deliverat":"{time}""#)), time),
+        (format!("{BINARY}\nce-deliverat: {time}"), String::new(), time),
+    ] {
+        let header = v1::Header { key: "meridian-deliver-at".into(), value: Some(expected.into()) };
+        assert!(events(&headers, &body)[0].headers.contains(&header), "{headers} {body}");
+    }
+    assert_refused(decode("", JSON, r#"{"deliver_at":1.5,"value":1}"#), 400, "milliseconds");
 }

@@ -95,6 +95,43 @@ async fn contract_violation_fails_its_partition_and_the_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idempotency_key_stands_for_the_whole_batch() {
+    let node = TestNode::start().await;
+    contracts::create_orders(&node).await;
+    let publish = async |key: &str, values: &[u32]| {
+        let events =
+            Value::from_iter(values.iter().map(|value| json!({"partition": value % 2, "value": value})));
+        send(&node, &request("", &format!("idempotency-key: {key}\r\n"), &events.to_string())).await
+    };
+    let mut expected = publish("a", &[1, 2, 1]).await.body;
+    for result in expected["results"].as_array_mut().unwrap() {
+        assert!(result.as_object_mut().unwrap().insert("duplicate".into(), true.into()).is_none());
+    }
+    assert_eq!(publish("\"a\"", &[1, 2, 1]).await.body, expected);
+    for other_batch in [&[1][..], &[1, 2], &[1, 2, 1, 4], &[1, 4, 1], &[2, 1, 1]] {
+        publish("a", other_batch).await.assert_error(422, "INVALID_ARGUMENT", false);
+    }
+    let with_invalid_event = r#"[{"value":5},{"value":6,"deliver_at":"soon"}]"#;
+    send(&node, &request("", "idempotency-key: b\r\n", with_invalid_event)).await.assert_error(
+        400,
+        "BAD_BATCH",
+        false,
+    );
+    assert_eq!(publish("b", &[7]).await.status, 200);
+    let reply = post(
+        &node,
+        "",
+        r#"[{"idempotency_key":"b","partition":1,"value":7},{"idempotency_key":"a","value":8}]"#,
+    )
+    .await;
+    reply.assert_error(422, "INVALID_ARGUMENT", true);
+    assert_eq!(reply.body["results"][0]["duplicate"], true);
+    let mut reader = SubscriptionReader::open(&node, "orders", from_earliest(), AMPLE_CREDIT_BYTES).await;
+    let values = values_by_partition(&reader.read_until_caught_up().await.0);
+    assert_eq!(values.into_values().flatten().collect::<Vec<_>>(), ["2", "1", "1", "7"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenants_have_their_own_permissions_and_quotas() {
     let node = start_with_auth().await;
     let (owner, owner_key) = (owner_admin(&node), read_owner_key(&node));
@@ -166,7 +203,8 @@ async fn oversized_slow_and_refused_requests_store_nothing() {
         ("POST /v1/streams/orders/events HTTP/1.1\r\nhost".to_owned(), 408, "INVALID_ARGUMENT"),
         (format!("{chunked}b\r\n{EVENT}\r\nbroken\r\n"), 400, "INVALID_ARGUMENT"),
         (request("", "", "[]"), 400, "INVALID_ARGUMENT"),
-        (request("", "idempotency-key: 1\r\n", EVENT), 400, "INVALID_ARGUMENT"),
+        (request("", "idempotency-key: \r\n", EVENT), 400, "INVALID_ARGUMENT"),
+        (request("", "", r#"{"value":1,"deliver_at":1781524800}"#), 400, "BAD_BATCH"),
         (request("", "content-encoding: gzip\r\n", EVENT), 415, "INVALID_ARGUMENT"),
         // After DNS rebinding, the origin matches the host.
         (request("", "origin: http://node\r\n", EVENT), 403, "PERMISSION_DENIED"),

@@ -44,6 +44,11 @@ pub struct Args {
     /// run.
     #[arg(long, conflicts_with_all = ["not_before", "deleted"])]
     latest_by_key: bool,
+    /// Print only the events that match this CEL expression, such as `headers.type == "refund" && value.amount > 100`.
+    /// A cursor does not remember it. With `--group`, it becomes the filter of a new group, and must equal that of an
+    /// existing one. Events on which it cannot be evaluated are reported on stderr.
+    #[arg(long, value_name = "EXPRESSION", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    filter: Option<String>,
     /// Read as a member of this consumer group. The members share the partitions and resume from the group's committed
     /// position. `--from` sets the start position of a new group.
     #[arg(long, value_name = "GROUP", conflicts_with_all = [
@@ -156,6 +161,9 @@ pub async fn run(args: Args) -> CommandOutcome {
         false => None,
     };
     let mut printer = EventPrinter::new(client.clone(), &args.stream, &args.format).await?;
+    consumer = consumer
+        .filter(args.filter.clone().unwrap_or_default())
+        .on_filter_failure(printer.filter_failure_callback());
     let signals = TerminationSignals::listen()?;
     let stalled_transactions = consumer.stalled_transactions();
     let read_future = Box::pin(read_and_print_events(
@@ -180,7 +188,9 @@ pub async fn run(args: Args) -> CommandOutcome {
         Ok(exit_code) => Ok(exit_code),
     };
     // Flush the events read so far, regardless of why reading ended.
-    let flush_result = printer.out.flush().map_err(output::output_write_failure);
+    let write_result = printer.write_pending_filter_failures().await;
+    printer.report_filter_failure_total();
+    let flush_result = write_result.and(printer.out.flush().map_err(output::output_write_failure));
     if flush_result.is_ok() && !printer.write_failed {
         printer.last_flushed_cursor = consumer.cursor().cloned();
     }
@@ -265,7 +275,7 @@ async fn read_and_print_events(
     signals: &TerminationSignals,
 ) -> Result<CommandExitCode, ReadError> {
     let mut remaining_events = args.limit.unwrap_or(u64::MAX);
-    let mut last_event_at = Instant::now();
+    let (mut last_event_at, mut cursor_at_last_timeout) = (Instant::now(), None);
     let mut stdout_closed = std::pin::pin!(output::wait_for_stdout_close());
     while remaining_events > 0 && !end_offsets.as_ref().is_some_and(RemainingLaneEnds::are_all_reached) {
         if let Some(exit) = signals.received_exit_code() {
@@ -275,15 +285,25 @@ async fn read_and_print_events(
         let item = match consumer.next().now_or_never() {
             Some(item) => item?,
             None => {
+                printer.write_pending_filter_failures().await?;
                 printer.out.flush().map_err(output::output_write_failure)?;
                 if args.print_cursor {
                     printer.last_flushed_cursor = consumer.cursor().cloned();
                 }
                 tokio::select! {
                     item = consumer.next() => item?,
+                    Some(failure) = printer.filter_failures.recv() => {
+                        printer.write_filter_failure(&failure).await?;
+                        continue;
+                    }
                     exit = signals.wait() => return Ok(exit),
                     () = &mut stdout_closed => return Ok(CommandExitCode::Ok),
                     () = tokio::time::sleep_until((last_event_at + args.timeout).into()), if args.until_caught_up => {
+                        // A filter can pass many events without a match.
+                        if args.filter.is_some() && consumer.cursor() != cursor_at_last_timeout.as_ref() {
+                            (last_event_at, cursor_at_last_timeout) = (Instant::now(), consumer.cursor().cloned());
+                            continue;
+                        }
                         return Err(Box::pin(idle_timeout::diagnose_idle_timeout(&printer.client, args.timeout)).await.into());
                     }
                 }

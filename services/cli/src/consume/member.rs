@@ -46,6 +46,9 @@ pub async fn run(args: &Args, group: &str) -> CommandOutcome {
         false => None,
     };
     let mut printer = EventPrinter::new(client.clone(), &args.stream, &args.format).await?;
+    options = options
+        .filter(args.filter.clone().unwrap_or_default())
+        .on_filter_failure(printer.filter_failure_callback());
     let signals = TerminationSignals::listen()?;
     let join_result = client.group_consumer(&args.stream, group, options).await;
     let mut consumer = suggest::with_stream_suggestions(&client.admin(), &args.stream, join_result).await?;
@@ -70,6 +73,7 @@ pub async fn run(args: &Args, group: &str) -> CommandOutcome {
         // Do not commit after a failure, so that any events that may not have been read are delivered again.
         Err(failure) => Err(failure),
     };
+    printer.report_filter_failure_total();
     let close_result = consumer.close().await;
     let exit_code = outcome?;
     close_result?;
@@ -114,6 +118,10 @@ async fn read_and_print_group_events(
                 report_active_region(consumer.active_region(), &mut active_region);
                 tokio::select! {
                     item = consumer.next_item() => item,
+                    Some(failure) = printer.filter_failures.recv() => {
+                        printer.write_filter_failure(&failure).await?;
+                        continue;
+                    }
                     exit = signals.wait() => return Ok(exit),
                     () = &mut stdout_closed => return Err(output::output_write_failure(io::ErrorKind::BrokenPipe.into())),
                     () = sleep_until(next_commit_at) => continue,
@@ -160,6 +168,7 @@ async fn flush_and_commit(
     consumer: &mut GroupConsumer,
     printer: &mut EventPrinter,
 ) -> Result<(), CommandFailure> {
+    printer.write_pending_filter_failures().await?;
     printer.out.flush().map_err(output::output_write_failure)?;
     consumer.commit().await.or_else(ignore_recoverable_group_error)
 }

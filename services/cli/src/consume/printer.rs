@@ -2,14 +2,17 @@
 
 use std::io::{self, BufWriter, StdoutLock, Write as _};
 
-use meridian_ingest::event_json::{EventJson, GapJson, RegionNames};
+use meridian_ingest::event_json::{EventJson, FilterFailureJson, GapJson, RegionNames};
 use meridian_schema_cli::{DecoderArgs, EventFormatter};
-use meridian_sdk::{Client, ConsumedEvent, Gap};
+use meridian_sdk::{Client, ConsumedEvent, FilterFailure, Gap};
 use meridian_terminal::exit::CommandFailure;
-use meridian_terminal::output;
+use meridian_terminal::{human, output};
 use meridian_types::{Cursor, Lane, Offset, RegionId};
+use tokio::sync::mpsc;
 
 const OUTPUT_BUFFER_BYTES: usize = 1024 * 1024;
+/// Further filter failures appear on stderr only in the total.
+const MAX_FILTER_FAILURE_NOTICES: u64 = 10;
 
 /// The options that control how events are printed.
 #[derive(Debug, clap::Args)]
@@ -43,11 +46,17 @@ pub(super) struct EventPrinter {
     /// written, for example on a full disk, so resuming from this cursor loses none.
     pub last_flushed_cursor: Option<Cursor>,
     pub write_failed: bool,
+    filter_failure_tx: mpsc::UnboundedSender<FilterFailure>,
+    /// The reports that must still be passed to [`EventPrinter::write_filter_failure`].
+    pub filter_failures: mpsc::UnboundedReceiver<FilterFailure>,
+    filter_failure_notice_count: u64,
+    unevaluated_event_count: u64,
 }
 
 impl EventPrinter {
     pub async fn new(client: Client, stream: &str, args: &EventFormatArgs) -> Result<Self, CommandFailure> {
         let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
+        let (filter_failure_tx, filter_failures) = mpsc::unbounded_channel();
         let mut printer = Self {
             formatter: (!args.raw).then(|| EventFormatter::new(client.admin(), stream, args.decoders)),
             client,
@@ -57,6 +66,10 @@ impl EventPrinter {
             out,
             last_flushed_cursor: None,
             write_failed: false,
+            filter_failure_tx,
+            filter_failures,
+            filter_failure_notice_count: 0,
+            unevaluated_event_count: 0,
         };
         if args.with_metadata {
             printer.refresh_regions().await?;
@@ -123,6 +136,49 @@ impl EventPrinter {
     ) -> Result<(), CommandFailure> {
         let bytes = decoded.as_deref().map(str::as_bytes).or(stored).unwrap_or_default();
         self.out.write_all(bytes).map_err(output::output_write_failure)
+    }
+
+    pub fn filter_failure_callback(&self) -> impl Fn(&FilterFailure) + use<> {
+        let sender = self.filter_failure_tx.clone();
+        move |failure| drop(sender.send(failure.clone()))
+    }
+
+    pub async fn write_filter_failure(&mut self, failure: &FilterFailure) -> Result<(), CommandFailure> {
+        let Lane { partition, origin, .. } = failure.lane;
+        self.unevaluated_event_count += failure.offsets.len() as u64;
+        self.filter_failure_notice_count += 1;
+        if self.filter_failure_notice_count <= MAX_FILTER_FAILURE_NOTICES {
+            let _ = self.look_up_region_name(origin.region).await;
+            let region = self.region_names.get(&origin.region).cloned().unwrap_or_else(|| origin.to_string());
+            eprintln!(
+                "meridian: cannot evaluate the filter on offset {} of partition {partition} from {region}: {}",
+                failure.offsets[0],
+                human::escape_control_chars(&failure.reason)
+            );
+        }
+        if !self.with_metadata {
+            return Ok(());
+        }
+        self.look_up_region_name(origin.region).await?;
+        serde_json::to_writer(&mut self.out, &FilterFailureJson::new(failure, &self.region_names))
+            .map_err(|error| output::output_write_failure(error.into()))?;
+        self.out.write_all(b"\n").map_err(output::output_write_failure)
+    }
+
+    pub async fn write_pending_filter_failures(&mut self) -> Result<(), CommandFailure> {
+        while let Ok(failure) = self.filter_failures.try_recv() {
+            self.write_filter_failure(&failure).await?;
+        }
+        Ok(())
+    }
+
+    pub fn report_filter_failure_total(&self) {
+        if self.unevaluated_event_count > 0 {
+            let events = human::format_event_count(self.unevaluated_event_count);
+            eprintln!(
+                "meridian: skipped {events} on which the filter cannot be evaluated; --json lists their offsets"
+            );
+        }
     }
 
     pub async fn write_gap(&mut self, gap: &Gap) -> Result<(), CommandFailure> {

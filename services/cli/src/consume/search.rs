@@ -46,6 +46,9 @@ pub struct Args {
     /// exist (`coupon`). Can be repeated.
     #[arg(long, value_name = "CONDITION")]
     field: Vec<String>,
+    /// Events must also match this CEL expression, such as `headers.type == "refund" && value.amount > 100`.
+    #[arg(long, value_name = "EXPRESSION", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    filter: Option<String>,
     /// Match only events at or after this time, such as -5m, 2024-03-04 or 2024-03-04T12:00:00Z. Times without a zone
     /// offset are UTC.
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp, allow_hyphen_values = true)]
@@ -95,6 +98,7 @@ impl Args {
             cursor: self.cursor.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
             key_decoder: self.format.decoders.key_decoder_for_api().into(),
             value_decoder: self.format.decoders.value_decoder_for_api().into(),
+            filter: self.filter.clone().unwrap_or_default(),
         }
     }
 
@@ -169,6 +173,7 @@ struct SearchSummary {
     lost_events: u64,
     undecodable_events: u64,
     first_decode_error: Option<String>,
+    has_filter: bool,
     /// Whether a node of release 0.3.0, which does not count undecodable events, served a page.
     has_uncounted_events: bool,
     cursor: Option<Cursor>,
@@ -191,7 +196,13 @@ impl SearchSummary {
             let events = human::format_count_with_noun(self.lost_events, "lost event");
             omissions.push(format!("{events} could not be searched"));
         }
-        if self.undecodable_events > 0 {
+        if self.undecodable_events > 0 && self.has_filter {
+            omissions.push(format!(
+                "the filter could not be evaluated on {} (the first is at {})",
+                human::format_event_count(self.undecodable_events),
+                self.first_decode_error.as_deref().unwrap_or_default()
+            ));
+        } else if self.undecodable_events > 0 {
             omissions.push(format!(
                 "{} could not be decoded, and may match (the first is at {}). Register any missing schema, or search \
                  those events with a different --key-decoder or --value-decoder",
@@ -221,7 +232,7 @@ impl SearchSummary {
 }
 
 pub async fn run(args: Args) -> CommandOutcome {
-    let mut summary = SearchSummary::default();
+    let mut summary = SearchSummary { has_filter: args.filter.is_some(), ..SearchSummary::default() };
     let outcome = Box::pin(print_matches(&args, &mut summary)).await;
     let is_stdout_closed = matches!(outcome, Err(CommandFailure { exit_code: CommandExitCode::Ok, .. }));
     if !is_stdout_closed && let Some(cursor) = &summary.cursor {

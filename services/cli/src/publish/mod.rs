@@ -10,12 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use meridian_connect::target::ConnectionFlags;
-use meridian_ingest::{InputError, InputEvent, InputFormat, InputSource, KeyAndTimeFieldNames, ReadOptions};
+use meridian_ingest::{
+    InputError, InputEvent, InputFormat, InputSource, KeyAndDeliveryOptions, KeyAndTimeFieldNames,
+    ReadOptions,
+};
 use meridian_schema_cli::{EncodeArgs, EventEncoder};
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::signals::TerminationSignals;
-use meridian_terminal::{human, output, suggest};
+use meridian_terminal::{human, output, suggest, timestamp};
+use meridian_types::Timestamp;
 use meridian_types::limits::{BATCH_BYTES, REGIONS_WITHIN};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
@@ -60,6 +64,25 @@ pub struct Args {
     /// of the first events has the field.
     #[arg(long)]
     allow_missing: bool,
+    /// Make it safe to repeat this command within the stream's idempotency window: events that are already stored are
+    /// not stored again. The first event has this idempotency key, and the Nth has `KEY#N`. An event that differs from
+    /// the stored one fails.
+    #[arg(long, value_name = "KEY")]
+    idempotency_key: Option<String>,
+    /// JSON field to use as each event's idempotency key. Every event must have it.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["idempotency_key", "text"])]
+    idempotency_key_field: Option<String>,
+    /// Work queues do not deliver the events before this time, such as 2026-06-15T12:00:00Z, at most 30 days ahead.
+    /// Times without a zone offset are UTC.
+    #[arg(long, value_name = "TIME", value_parser = timestamp::parse_absolute_time)]
+    deliver_at: Option<Timestamp>,
+    /// Work queues deliver each event this long after it was read, such as 90m or 7d.
+    #[arg(long, value_name = "TIME", value_parser = human::parse_duration, conflicts_with = "deliver_at")]
+    delay: Option<Duration>,
+    /// JSON field to use as each event's delivery time, in the formats of `--time-field`. Every event must have it, and
+    /// null means no delay.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["deliver_at", "delay", "text"])]
+    deliver_at_field: Option<String>,
     /// Add a header to every event. Can be repeated. If the environment variables TRACEPARENT and TRACESTATE are set,
     /// they are added as headers to events that have no trace context.
     #[arg(long, value_name = "NAME=VALUE", value_parser = parse_header)]
@@ -177,6 +200,15 @@ impl Args {
                 _ => InputFormat::Auto,
             },
             headers: self.header.clone(),
+            key_and_delivery: KeyAndDeliveryOptions {
+                idempotency_key: self.idempotency_key.clone(),
+                deliver_at: self.deliver_at,
+                delay: self.delay,
+                field_names: KeyAndTimeFieldNames {
+                    key_field: self.idempotency_key_field.clone(),
+                    time_field: self.deliver_at_field.clone(),
+                },
+            },
             trace: trace_context_from_env(|name| std::env::var(name).ok()),
             events_to_skip: self.skip,
             max_event_bytes: Some(max_event_bytes),
@@ -398,6 +430,11 @@ fn print_summary(
     } else {
         eprintln!("{summary}");
     }
+    let has_idempotency_keys = args.idempotency_key.is_some() || args.idempotency_key_field.is_some();
+    if has_idempotency_keys && stats.duplicate_events() > 0 {
+        let duplicates = human::format_count_with_noun(stats.duplicate_events(), "duplicate");
+        eprintln!("meridian: skipped {duplicates}: events with these idempotency keys were already stored");
+    }
     if let deleted_events @ 1.. = stats.count_events_in_deleted_stream() {
         eprintln!(
             "meridian: stream {} was deleted and recreated during publishing; {} had been sent to the \
@@ -410,7 +447,10 @@ fn print_summary(
     // Add the general advice on resuming, unless the only problem was an invalid input line. That case has its own
     // advice.
     if stats.first_failure().is_some() || !matches!(send_outcome, SendStopReason::InvalidInput(_)) {
-        progress += &stats.resume_advice();
+        progress += &match has_idempotency_keys {
+            true => "\nto resume, repeat the command; events that are stored are not stored again".to_owned(),
+            false => stats.resume_advice(),
+        };
     }
     publish_command_outcome(file, stats.first_failure(), send_outcome, &progress)
 }

@@ -150,6 +150,10 @@ impl PublishStats {
         self.acked_events
     }
 
+    pub fn duplicate_events(&self) -> u64 {
+        self.duplicate_events
+    }
+
     pub fn first_failure(&self) -> Option<&(u64, PublishError)> {
         self.first_failure.as_ref()
     }
@@ -254,7 +258,7 @@ pub struct PublishSummary {
     acked_events: u64,
     #[serde(rename = "bytes")]
     acked_bytes: u64,
-    /// Events already stored by an earlier attempt whose response was lost.
+    /// Events already stored by an earlier attempt whose response was lost, or under the same idempotency key.
     #[serde(rename = "duplicates")]
     duplicate_events: u64,
     #[serde(rename = "not_published")]

@@ -249,3 +249,40 @@ fn node_exits_when_dev_is_killed() {
     dev.process.wait().unwrap();
     wait_until("the node ends too", || !is_running(node_pid));
 }
+
+#[test]
+fn filter_selects_events_and_reports_those_it_cannot_evaluate() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data_dir, input) = (dir.path().join("cluster"), dir.path().join("events"));
+    let (_dev_cluster, cluster_file) = (start_cluster(&data_dir, &[]), data_dir.join("cluster.json"));
+    let run = |args: &[&str], exit_code: i32| {
+        let output = run_meridian(&[args, &["--cluster", cluster_file.to_str().unwrap()]].concat());
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert_eq!(output.status.code(), Some(exit_code), "{args:?}: {stderr}");
+        (stdout, stderr)
+    };
+    run(&["stream", "create", "s", "--partitions", "1"], 0);
+    std::fs::write(&input, "{\"n\":2}\nnot JSON\n{\"n\":1}\n").unwrap();
+    run(&["publish", "s", "--text", "--file", input.to_str().unwrap()], 0);
+
+    let consume = ["consume", "s", "--filter", "value.n > 1", "--until-caught-up"];
+    for group in [&[][..], &["--group", "g"]] {
+        let (stdout, stderr) = run(&[&consume[..], group].concat(), 0);
+        assert_eq!(stdout, "{\"n\":2}\n");
+        assert!(
+            stderr.contains("on offset 1 of partition 0") && stderr.contains("skipped 1 event"),
+            "{stderr}"
+        );
+    }
+    let (rows, _) = run(&[&consume[..], &["--json"]].concat(), 0);
+    assert!(rows.contains(r#"{"filter_failure":true,"partition":0,"origin":"us","offsets":[1],"#), "{rows}");
+    let (stdout, stderr) = run(&["search", "s", "--filter", "value.n > 1"], 1);
+    assert!(
+        stdout == "{\"n\":2}\n" && stderr.contains("could not be evaluated on 1 event"),
+        "{stdout}{stderr}"
+    );
+
+    std::fs::write(&input, rows).unwrap();
+    let (_, summary) = run(&["publish", "s", "--file", input.to_str().unwrap()], 0);
+    assert!(summary.contains("published 1 event"), "{summary}");
+}

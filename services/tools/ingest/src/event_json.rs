@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use meridian_sdk::{ConsumedEvent, Event, Gap, Header};
+use meridian_sdk::{ConsumedEvent, Event, FilterFailure, Gap, Header};
 use meridian_terminal::timestamp;
 use meridian_types::{RegionId, Timestamp};
 use serde::de::IgnoredAny;
@@ -151,6 +151,28 @@ impl<'a> GapJson<'a> {
     }
 }
 
+/// The JSON row for events on which a filter could not be evaluated.
+#[derive(Serialize)]
+pub struct FilterFailureJson<'a> {
+    filter_failure: bool,
+    partition: u32,
+    origin: &'a str,
+    offsets: Vec<u64>,
+    reason: &'a str,
+}
+
+impl<'a> FilterFailureJson<'a> {
+    pub fn new(failure: &'a FilterFailure, regions: &'a RegionNames) -> Self {
+        Self {
+            filter_failure: true,
+            partition: failure.lane.partition.0,
+            origin: region_name(regions, failure.lane.origin.region),
+            offsets: failure.offsets.iter().map(|offset| offset.0).collect(),
+            reason: &failure.reason,
+        }
+    }
+}
+
 /// An event in JSON input. Position fields such as `partition` and `offset`, and the [`SchemaDecodedFields`], are accepted but
 /// ignored.
 #[derive(Default, Deserialize)]
@@ -184,6 +206,8 @@ struct InputEventJson<'a> {
     #[serde(rename = "next")]
     next_offset: Option<IgnoredAny>,
     reason: Option<IgnoredAny>,
+    filter_failure: bool,
+    offsets: Option<IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -212,11 +236,11 @@ pub fn is_event_json_with_metadata(text: &[u8]) -> bool {
     text.starts_with(b"{")
         && row.partition.is_some()
         && row.origin.is_some()
-        && (has_event_fields || (row.is_gap && row.reason.is_some()))
+        && (has_event_fields || ((row.is_gap || row.filter_failure) && row.reason.is_some()))
 }
 
-/// Parses a row of `consume --with-metadata` output into an event, or returns `None` for a gap row. For a key or value,
-/// a JSON string gives its contents, null means absent, and other JSON is kept as text.
+/// Parses a row of `consume --with-metadata` output into an event, or returns `None` for a gap or a filter failure.
+/// For a key or value, a JSON string gives its contents, null means absent, and other JSON is kept as text.
 pub fn parse_event_json(text: &[u8]) -> Result<Option<Event>, InputValueError> {
     let text =
         std::str::from_utf8(text).map_err(|error| InputValueError::InvalidUtf8(error.valid_up_to() + 1))?;
@@ -225,7 +249,7 @@ pub fn parse_event_json(text: &[u8]) -> Result<Option<Event>, InputValueError> {
     }
     let row: InputEventJson<'_> =
         serde_json::from_str(text).map_err(|error| value_error_from_json_error(&error))?;
-    if row.is_gap {
+    if row.is_gap || row.filter_failure {
         return Ok(None);
     }
     if row.value.is_none() && row.value_base64.is_none() {

@@ -219,6 +219,7 @@ impl EventReader {
         if event_size(&event) > self.max_event_bytes {
             return Err(input_error(event_too_large_message(self.max_event_bytes)));
         }
+        let event = self.options.key_and_delivery.apply(event, self.values_read).map_err(input_error)?;
         Ok(Some(InputEvent { line_number, event_number: self.values_read, event }))
     }
 

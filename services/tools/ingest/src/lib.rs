@@ -8,6 +8,7 @@ pub mod event_json;
 mod events;
 pub mod fields;
 mod format;
+mod publish_options;
 mod values;
 
 use std::fs::File;
@@ -23,6 +24,7 @@ use tokio::sync::mpsc;
 use self::events::{EventReader, ReadEndReason};
 
 pub use self::fields::{InputValueError, KeyAndTimeFieldNames};
+pub use self::publish_options::KeyAndDeliveryOptions;
 
 /// An event and its position in the input.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +59,7 @@ pub struct ReadOptions {
     pub format: InputFormat,
     /// Headers added to every event.
     pub headers: Vec<Header>,
+    pub key_and_delivery: KeyAndDeliveryOptions,
     /// Trace context for events that have none.
     pub trace: Option<Trace>,
     /// Number of events to skip at the start.

@@ -16,6 +16,44 @@ use super::{
 };
 
 #[test]
+fn repeated_command_with_idempotency_keys_stores_nothing_twice() {
+    let dir = TempDir::new().unwrap();
+    let (short, long) = (sample_lines(3).join("\n"), sample_lines(5).join("\n"));
+    for option in [["--idempotency-key", "run"], ["--idempotency-key-field", "n"]] {
+        let server = FakeServer::start(1, 3);
+        let publish = |text: &str| {
+            let path = write_file(&dir, "events.json", text);
+            run_against(&server, &["publish", "s", "--json", "--file", path_str(&path), option[0], option[1]])
+        };
+        assert_eq!(stdout_json(&publish(&short))["duplicates"], 0);
+        let output = publish(&long);
+        assert_eq!(stdout_json(&output)["duplicates"], 3);
+        assert!(stderr(&output).contains("skipped 3 duplicates"), "{}", stderr(&output));
+        let output = publish(r#"{"n":0}"#);
+        assert!(exit_code(&output) != 0 && stderr(&output).contains("line 1: "), "{}", stderr(&output));
+        assert_eq!(stored_events(&server, 3), 5);
+    }
+}
+
+#[test]
+fn delivery_time_options_set_the_header() {
+    let (server, dir) = (FakeServer::start(1, 1), TempDir::new().unwrap());
+    let path = write_file(&dir, "event.json", r#"{"at":"2020-01-02"}"#);
+    let publish =
+        |option, value| run_against(&server, &["publish", "s", "--file", path_str(&path), option, value]);
+    let started_at_ms = jiff::Timestamp::now().as_millisecond();
+    for (option, value) in [("--deliver-at", "2020-01-01"), ("--deliver-at-field", "at"), ("--delay", "1h")] {
+        assert_eq!(exit_code(&publish(option, value)), 0, "{option}");
+    }
+    assert!(stderr(&publish("--delay", "31d")).contains("the limit is 30 days"));
+    let records = server.stored_records(0);
+    let values = records.iter().map(|record| record.event.headers[0].value.as_deref().unwrap());
+    let times: Vec<i64> = values.map(|value| std::str::from_utf8(value).unwrap().parse().unwrap()).collect();
+    assert_eq!((times.len(), times[0], times[1]), (3, 1_577_836_800_000, 1_577_923_200_000));
+    assert!((started_at_ms..=jiff::Timestamp::now().as_millisecond()).contains(&(times[2] - 3_600_000)));
+}
+
+#[test]
 fn published_events_are_consumed_unchanged() {
     let server = FakeServer::start(1, 3);
     let dir = TempDir::new().unwrap();

@@ -164,6 +164,7 @@ impl SimCluster {
             producer,
             partitioning: None,
             position: None,
+            keys: None,
         };
         client.pending_batches.push_back(PendingBatch {
             batch_id,

@@ -12,6 +12,7 @@ mod gap_holders;
 pub mod homes;
 mod move_messages;
 pub mod operate;
+mod peer_access;
 pub mod read_server;
 pub mod stream_message;
 pub mod stream_moves;

@@ -14,8 +14,9 @@ use meridian_groups::peer_requests::handle_peer_group_request;
 use meridian_reads::log_ends::{local_applied_ends, local_stored_ends};
 use meridian_region::Region;
 use meridian_shard::LaneRange;
+use meridian_storage::key_page::HASHED_KEY_BYTES;
 use meridian_types::{Lane, NodeId, Offset, ShardId, StreamId, TenantId, Timestamp};
-use meridian_wire::{ApiError, Reason, v1};
+use meridian_wire::{ApiError, MAX_PUBLISH_EVENTS, Reason, v1};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,10 +24,15 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
-use crate::homes::cut::local_fenced_end_offsets;
+use crate::homes::cut::{has_local_keys, local_fenced_end_offsets};
+use crate::peer_access::{
+    check_may_mirror, check_may_read_stream, is_cutting_commits_of, may_read_stream,
+    region_may_not_store_error,
+};
 use crate::stream_moves::steps::handle_step;
 use crate::stream_restore::lane_ends::local_settled_extents;
 use meridian_gateway::publish::forwarded::{MAX_PENDING_FORWARDED_BATCHES, store_forwarded_batches};
+use meridian_gateway::publish::once::route::handle_key_step;
 use meridian_groups::content_keys::may_store_key;
 use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
@@ -39,7 +45,7 @@ use meridian_reads::lane_watch::{ALL_ORDERED_STREAMS, LaneWatch, LanesWithNewEve
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::node_report::node_report;
 use meridian_reads::receipt_exchange::send_receipts;
-use meridian_reads::residency::{may_send_stream_to_region, stores_tenant};
+use meridian_reads::residency::stores_tenant;
 use meridian_reads::seals::handle_seal_lanes;
 use meridian_reads::shard_copies::local_shard_copies;
 use meridian_reads::stale_values::{is_lane_stale, is_replica_of, remove_stale_values, wait_for_purge};
@@ -72,10 +78,10 @@ impl ReadServer {
         Self { admin, peer_read_budgets: Arc::default() }
     }
 
-    /// Returns the tonic service, with message limits large enough for a batch.
+    /// Returns the tonic service, with message limits large enough for a batch and its idempotency keys.
     pub fn into_service(self) -> v1::read_service_server::ReadServiceServer<Self> {
         v1::read_service_server::ReadServiceServer::new(self)
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES + MAX_PUBLISH_EVENTS * HASHED_KEY_BYTES)
             .max_encoding_message_size(2 * MAX_MESSAGE_BYTES)
     }
 
@@ -144,28 +150,6 @@ fn peer_refused_error(message: impl Into<String>) -> ApiError {
     ApiError::new(Reason::PeerRefused, message)
 }
 
-/// Whether `node` may be sent data of `stream`. Nodes of this region always may.
-fn may_read_stream(admin: &Admin, node: NodeId, stream: StreamId) -> bool {
-    let state = admin.catalog().state();
-    match state.node(node).map(|row| row.region) {
-        Some(region) if region == admin.shard_host().local_origin().region => true,
-        Some(region) => may_send_stream_to_region(&state, region, stream),
-        // The node has just registered, so its region is unknown. Allow the read only if there are no shard sets, which
-        // could restrict the stream.
-        None => state.shard_sets().next().is_none(),
-    }
-}
-
-/// The error is retryable, because this node's catalog may merely be behind.
-fn region_may_not_store_error(node: NodeId) -> ApiError {
-    let message = format!("this node's catalog does not allow the region of node {node} to store the data");
-    ApiError::new(Reason::NotReady, message)
-}
-
-fn check_may_read_stream(admin: &Admin, node: NodeId, stream: StreamId) -> Result<(), ApiError> {
-    if may_read_stream(admin, node, stream) { Ok(()) } else { Err(region_may_not_store_error(node)) }
-}
-
 fn shard_not_served_error(shard: ShardId) -> ApiError {
     ApiError::new(Reason::ShardUnreachable, format!("this node does not serve shard {shard}"))
 }
@@ -182,34 +166,6 @@ fn split_served_and_unserved_shards(
     let (served_shards, not_here): (Vec<_>, Vec<_>) =
         shards.into_iter().partition(|shard| admin.region().serves_reads(*shard));
     (served_shards, not_here.into_iter().map(v1::ShardRef::from).collect())
-}
-
-/// Whether all `stream_ids` are home streams of tenants that have a forced move to the region of `node`. That move needs
-/// their end offsets, even if its region may not store their events.
-fn is_cutting_commits_of(admin: &Admin, node: NodeId, stream_ids: &[u64]) -> bool {
-    let catalog = admin.catalog().state();
-    let (homes, region) = (catalog.homes(), catalog.node(node).map(|row| row.region));
-    let tenant_of = |stream: StreamId| catalog.stream(stream).map(|row| row.tenant);
-    let is_being_cut = |stream: StreamId| {
-        homes.iter().any(|(other, home)| {
-            home.pending_move.is_some_and(|pending| pending.is_forced && Some(pending.to) == region)
-                && tenant_of(other) == tenant_of(stream)
-        })
-    };
-    homes.has_moving_streams()
-        && stream_ids.iter().all(|id| homes.has_journal(StreamId(*id)) && is_being_cut(StreamId(*id)))
-}
-
-/// A node of another region may read the index and the rows of only those shards that its region may store.
-fn check_may_mirror(admin: &Admin, node: NodeId, shards: &[ShardId]) -> Result<(), ApiError> {
-    let (catalog, local) = (admin.catalog().state(), admin.reads().shard_host().local_origin().region);
-    let is_allowed = catalog.node(node).is_some_and(|row| {
-        // `may_store_shard` is true of an unrestricted shard even for a witness.
-        row.region != local
-            && catalog.event_storing_regions().any(|region| region.id == row.region)
-            && shards.iter().all(|shard| catalog.may_store_shard(row.region, shard.no))
-    });
-    if is_allowed { Ok(()) } else { Err(region_may_not_store_error(node)) }
 }
 
 /// Parses a request's lane and checks that this node serves reads for it.
@@ -248,6 +204,17 @@ impl v1::read_service_server::ReadService for ReadServer {
         Ok(Response::new(ReceiverStream::new(response_rx)))
     }
 
+    async fn run_key_step(
+        &self,
+        request: Request<v1::RunKeyStepRequest>,
+    ) -> Result<Response<v1::KeyStepResult>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let step = request.step.unwrap_or_default();
+        check_may_read_stream(&admin, node, StreamId(step.lane.unwrap_or_default().stream_id))?;
+        Ok(Response::new(Box::pin(handle_key_step(admin.gateway(), step)).await))
+    }
+
     async fn copy_stream(
         &self,
         request: Request<v1::CopyStreamRequest>,
@@ -275,6 +242,7 @@ impl v1::read_service_server::ReadService for ReadServer {
             lanes: extents_to_wire(extents),
             not_here,
             barrier_partitions: 0,
+            has_idempotency_keys: !request.for_restore && has_local_keys(&admin, stream).await?,
         }))
     }
 
@@ -364,9 +332,8 @@ impl v1::read_service_server::ReadService for ReadServer {
         {
             // Report the shards as not served here. An error would make the caller avoid this node for all streams.
             return Ok(Response::new(v1::ReadExtentsResponse {
-                barrier_partitions: 0,
-                lanes: Vec::new(),
                 not_here: request.shards,
+                ..Default::default()
             }));
         }
         let (served_shards, not_here) =
@@ -379,6 +346,7 @@ impl v1::read_service_server::ReadService for ReadServer {
             lanes: extents_to_wire(extents),
             not_here,
             barrier_partitions,
+            ..Default::default()
         }))
     }
 
@@ -412,9 +380,9 @@ impl v1::read_service_server::ReadService for ReadServer {
             admin.reads().confirm_local_extents(StreamId(request.stream_id), &shards).await?;
         let unserved_shard_refs = unserved_shards.into_iter().map(v1::ShardRef::from).collect();
         Ok(Response::new(v1::ReadExtentsResponse {
-            barrier_partitions: 0,
             lanes: extents_to_wire(extents),
             not_here: unserved_shard_refs,
+            ..Default::default()
         }))
     }
 

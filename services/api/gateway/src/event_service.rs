@@ -12,12 +12,14 @@ use crate::gateway::Gateway;
 use crate::publish::batch_stream::{OutagePolicy, serve_batch_stream};
 use crate::publish::events::MAX_DECODED_BYTES_WITHOUT_PERMIT;
 use crate::publish::events::publish_events;
+use crate::publish::once::publish_once;
 use crate::quorum::{NoQuorumAction, end_on_quorum_loss};
 use crate::subscribe::latest::latest_cursor_and_blocking_offsets;
 use crate::subscribe::subscription::{
     DeliveryOrder, SubscriptionOutput, open_auto_credit_subscription, open_subscription,
 };
 use meridian_reads::withheld_events::lower_to_deliverable_ends;
+use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::exchange::CallResetHandle;
 use meridian_transport::request_messages::{RequestMessages, RequestStream};
 use meridian_transport::response_body::{ResponseMemoryReservation, ResponseMessages};
@@ -42,6 +44,22 @@ impl EventApi {
     fn record_rejection(&self, error: ApiError) -> Status {
         self.gateway.record_rejection(&error);
         error.into()
+    }
+
+    /// Builds the response of a unary publish, which keeps its memory reserved until the client has read it.
+    fn publish_response(
+        &self,
+        publish_result: Result<(v1::PublishResponse, BytePermit), ApiError>,
+        stream_reset_handle: Option<CallResetHandle>,
+    ) -> Result<Response<v1::PublishResponse>, Status> {
+        let (body, permit) = publish_result.map_err(|error| self.record_rejection(error))?;
+        let mut response = Response::new(body);
+        if permit.bytes() > MAX_DECODED_BYTES_WITHOUT_PERMIT {
+            let reset_if_unread =
+                reset_call_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset_handle);
+            response.extensions_mut().insert(ResponseMemoryReservation::new(permit, reset_if_unread));
+        }
+        Ok(response)
     }
 
     /// Builds the streaming response of a subscription. The messages travel in the response's extensions and bypass
@@ -79,14 +97,17 @@ impl v1::event_service_server::EventService for EventApi {
         let message = message.map_err(|error| self.record_rejection(error))?;
         let next_keyless_partition = || self.round_robin_counter.fetch_add(1, Ordering::Relaxed);
         let publish_result = publish_events(&self.gateway, message, next_keyless_partition).await;
-        let (body, permit) = publish_result.map_err(|error| self.record_rejection(error))?;
-        let mut response = Response::new(body);
-        if permit.bytes() > MAX_DECODED_BYTES_WITHOUT_PERMIT {
-            let reset_if_unread =
-                reset_call_unless_read(2 * self.gateway.config().slow_reader_timeout, stream_reset_handle);
-            response.extensions_mut().insert(ResponseMemoryReservation::new(permit, reset_if_unread));
-        }
-        Ok(response)
+        self.publish_response(publish_result, stream_reset_handle)
+    }
+
+    async fn publish_once(
+        &self,
+        request: Request<v1::PublishOnceRequest>,
+    ) -> Result<Response<v1::PublishResponse>, Status> {
+        let message = RequestMessages::from_extensions(request.extensions()).pop_message();
+        let message = message.map_err(|error| self.record_rejection(error))?;
+        let publish_result = publish_once(&self.gateway, message, request.extensions().get().copied()).await;
+        self.publish_response(publish_result, reset_handle_of_request(&request))
     }
 
     async fn publish_batches(

@@ -92,7 +92,8 @@ pub async fn confirm_rows(
     .await
 }
 
-fn is_quarantined(catalog: &Catalog, lane: Lane, offset: Offset) -> bool {
+/// Whether a failover has cut off the batch at `offset`, so that no reader receives it.
+pub fn is_quarantined(catalog: &Catalog, lane: Lane, offset: Offset) -> bool {
     catalog.homes().quarantined_ranges(lane).any(|range| range.contains(&offset))
         || catalog.homes().quarantined_tail_start(lane).is_some_and(|start| offset >= start)
 }

@@ -429,6 +429,17 @@ impl PeerReadClient<'_> {
         Ok(self.await_unless_unreachable(node, client.copy_stream(request)).await?.into_inner())
     }
 
+    /// Has no timeout, because the step may wait for other regions.
+    pub async fn run_key_step(self, node: NodeId, step: v1::KeyStep) -> Result<v1::KeyStepResult, PeerError> {
+        let request = v1::RunKeyStepRequest { call: self.call_header(node), step: Some(step) };
+        let mut client = self.client(node)?;
+        let response = match self.0.is_node_in_other_region(node) {
+            true => client.run_key_step(request).await?,
+            false => self.await_unless_unreachable(node, client.run_key_step(request)).await?,
+        };
+        Ok(response.into_inner())
+    }
+
     /// Returns a stream's extents in the shards that `node` leads, once it has applied this catalog revision.
     pub async fn extents_for_restore(
         self,

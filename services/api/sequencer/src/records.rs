@@ -76,6 +76,7 @@ pub(crate) fn record_to_publish_request(
         producer: None,
         partitioning: None,
         position: None,
+        keys: None,
     })
 }
 

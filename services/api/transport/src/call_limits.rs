@@ -61,7 +61,7 @@ pub enum CallKind {
 impl CallKind {
     pub fn from_path(path: &str) -> Self {
         match path {
-            "/meridian.v1.EventService/Publish" => Self::Publish,
+            "/meridian.v1.EventService/Publish" | "/meridian.v1.EventService/PublishOnce" => Self::Publish,
             "/meridian.v1.EventService/PublishBatches" => Self::PublishBatches,
             "/meridian.v1.BackupService/PlaceBatches" => Self::PlaceBatches,
             "/meridian.v1.EventService/Subscribe" => Self::Subscribe,

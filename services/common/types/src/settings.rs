@@ -16,6 +16,8 @@ pub use compaction::{
 };
 pub use tiering::{LocalRetention, LocalRetentionBytes, TieringPolicy};
 
+use crate::Timestamp;
+
 /// The labels of a stream.
 pub type Labels = BTreeMap<String, String>;
 
@@ -191,6 +193,47 @@ impl fmt::Display for SkipStalledAfter {
     }
 }
 
+/// How long a stream remembers an idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IdempotencyWindow(pub Duration);
+
+impl IdempotencyWindow {
+    /// The longest window, which is also the default.
+    pub const MAX: Self = Self(Duration::from_secs(24 * 60 * 60));
+
+    /// Returns the time of the oldest key that is still remembered.
+    pub fn start(self, now: Timestamp) -> Timestamp {
+        Timestamp(now.0.saturating_sub(self.0.as_millis() as u64))
+    }
+}
+
+impl Default for IdempotencyWindow {
+    fn default() -> Self {
+        Self::MAX
+    }
+}
+
+impl Setting for IdempotencyWindow {
+    const LABEL: &'static str = "meridian.idempotency-window-ms";
+}
+
+impl FromStr for IdempotencyWindow {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.parse().map(Duration::from_millis) {
+            Ok(window) if (Duration::from_secs(1)..=Self::MAX.0).contains(&window) => Ok(Self(window)),
+            _ => Err("expected 1000 to 86400000 milliseconds (1 second to 24 hours)"),
+        }
+    }
+}
+
+impl fmt::Display for IdempotencyWindow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0.as_millis())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -218,6 +261,10 @@ mod tests {
             single_label("meridian.local-retention-ms", "5000")
         );
         assert_eq!(labels_for(LocalRetentionBytes(5)), single_label("meridian.local-retention-bytes", "5"));
+        assert_eq!(
+            labels_for(IdempotencyWindow::MAX),
+            single_label("meridian.idempotency-window-ms", "86400000")
+        );
         assert_eq!(labels_for(MeteringWindow(10_000)), single_label("window.ms", "10000"));
         assert_eq!(
             labels_for(SkipStalledAfter(Duration::from_secs(5))),

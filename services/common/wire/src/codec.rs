@@ -40,6 +40,8 @@ const LOG_STREAM_BUFFER_BYTES: usize = 128 * 1024;
 const EVENTS_FIELD_NUMBER: u32 = 2;
 /// Field number of `Event.headers`.
 const HEADERS_FIELD_NUMBER: u32 = 3;
+/// The field number of `IdempotentEvent.event`.
+const IDEMPOTENT_EVENT_FIELD_NUMBER: u32 = 2;
 /// Field number of `ValidateChangesRequest.changes`.
 const CHANGES_FIELD_NUMBER: u32 = 1;
 
@@ -179,13 +181,35 @@ pub struct PublishCounts {
 /// # Errors
 /// INVALID_ARGUMENT if either count exceeds its limit.
 pub fn count_events_and_headers(message: &[u8]) -> Result<PublishCounts, ApiError> {
+    count_wrapped_events_and_headers(message, None)
+}
+
+/// Like [`count_events_and_headers`], for a PublishOnce request.
+///
+/// # Errors
+/// INVALID_ARGUMENT if either count exceeds its limit.
+pub fn count_idempotent_events_and_headers(message: &[u8]) -> Result<PublishCounts, ApiError> {
+    count_wrapped_events_and_headers(message, Some(IDEMPOTENT_EVENT_FIELD_NUMBER))
+}
+
+/// `event_field` is the field that holds the event, if each is wrapped in another message.
+fn count_wrapped_events_and_headers(
+    message: &[u8],
+    event_field: Option<u32>,
+) -> Result<PublishCounts, ApiError> {
     let (mut event_count, mut header_count) = (0, 0);
     let events_scan_result = for_each_protobuf_field(message, EVENTS_FIELD_NUMBER, |event| {
         event_count += 1;
-        let headers_scan_result = for_each_protobuf_field(event, HEADERS_FIELD_NUMBER, |_| {
-            header_count += 1;
-            header_count <= MAX_PUBLISH_HEADERS
-        });
+        let mut count_headers = |event: &[u8]| {
+            for_each_protobuf_field(event, HEADERS_FIELD_NUMBER, |_| {
+                header_count += 1;
+                header_count <= MAX_PUBLISH_HEADERS
+            })
+        };
+        let headers_scan_result = match event_field {
+            Some(field) => for_each_protobuf_field(event, field, |event| count_headers(event) != Some(false)),
+            None => count_headers(event),
+        };
         headers_scan_result.is_none_or(|completed| completed) && event_count <= MAX_PUBLISH_EVENTS
     });
     if events_scan_result != Some(false) {

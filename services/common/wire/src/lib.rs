@@ -17,8 +17,8 @@ pub mod verify_report;
 
 pub use codec::{
     BoundedCodec, BoundedDecoder, GRPC_PREFIX_BYTES, MAX_HTTP_FRAME_BYTES, MAX_PUBLISH_EVENTS,
-    MAX_PUBLISH_HEADERS, PublishCounts, append_grpc_frame, count_events_and_headers, decode_message,
-    encode_grpc_frame, encode_grpc_frame_head,
+    MAX_PUBLISH_HEADERS, PublishCounts, append_grpc_frame, count_events_and_headers,
+    count_idempotent_events_and_headers, decode_message, encode_grpc_frame, encode_grpc_frame_head,
 };
 pub use connected_node::ConnectedNode;
 pub use convert::{WireError, parse_origin, parse_uuid};

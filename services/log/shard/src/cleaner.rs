@@ -8,7 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use meridian_storage::compaction::{CompactionError, FileCompactionPlan};
-use meridian_storage::index::{DeadBytes, Index, IndexError, LaneState};
+use meridian_storage::index::{DeadBytes, Index, IndexError, LaneKeys, LaneState};
 use meridian_storage::{FrameLocation, VolumeEntry, WriterHandle, lower_thread_priority};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
@@ -186,6 +186,7 @@ impl VolumeCleaner {
             last_applied_seqs(self.reader.index())?,
             is_full,
         );
+        self.expire_idempotency_keys(now)?;
         let live_bytes = self.trim_expired(now, &mut report)?;
         let shortfall_bytes = self.disk_pressure.space_shortfall_bytes(live_bytes);
         // Removing the released files may free enough, so delete nothing early until they are gone.
@@ -320,6 +321,21 @@ impl VolumeCleaner {
             self.compaction_retries_by_file.insert(file, (Instant::now() + backoff, backoff));
         }
         Ok(CleanupReport { compacted_file_count: u64::from(result?.is_some()), ..CleanupReport::default() })
+    }
+
+    fn expire_idempotency_keys(&self, now: Timestamp) -> Result<(), IndexError> {
+        let mut previous = None;
+        while let Some(keys) = LaneKeys::next(self.reader.index(), previous)? {
+            previous = Some(keys);
+            let Some(retention) = (self.retention_lookup)(keys.lane.stream) else { continue };
+            if retention.is_deleted || self.reader.is_discarded(keys.lane) {
+                keys.expire(Timestamp(u64::MAX), now)?;
+            } else if self.reader.logical_lane(keys.lane).is_some() {
+                // An inactive copy keeps its pages, because a move continues after the last one.
+                keys.expire(retention.idempotency_window.unwrap_or_default().start(now), now)?;
+            }
+        }
+        Ok(())
     }
 
     /// Deletes expired events from all lanes, and evicts uploaded ones. Returns the bytes that remain in them.

@@ -9,6 +9,7 @@ use meridian_types::{
 };
 
 use crate::ReplicaSet;
+use crate::keyed_publish::PublishKeys;
 use crate::message::{LogPoint, ReplicaMessage};
 
 /// Matches a publish or a read with its response. Assigned by the shard's task and never reused.
@@ -33,6 +34,8 @@ pub struct ShardPublishRequest {
     pub partitioning: Option<KeyPartitioning>,
     /// Set for a *placed* batch, whose producer sequence is recorded but not checked. Requires feature level 14.
     pub position: Option<BatchPosition>,
+    /// Idempotency keys. Only a request to a leader on the same node can have them. Requires feature level 14.
+    pub keys: Option<Box<PublishKeys>>,
 }
 
 /// The required position of a restored or imported batch.

@@ -16,6 +16,7 @@ use meridian_storage::index::{DeadBytes, LaneState};
 use meridian_storage::partition_barrier::{BACKUP_ERA_FENCE, BarrierRowKind};
 use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
+use meridian_types::settings::IdempotencyWindow;
 use meridian_types::{Cursor, Hlc, Lane, Offset, ShardId, StreamId, Timestamp};
 
 use crate::eviction::LaneEviction;
@@ -43,6 +44,8 @@ pub struct LaneRetention {
     pub size_counts_from: Offset,
     /// The lanes whose uploaded events may be evicted.
     pub evictions: BTreeMap<Lane, LaneEviction>,
+    /// How long idempotency keys are retained. `None` means the default.
+    pub idempotency_window: Option<IdempotencyWindow>,
 }
 
 /// Returns the retention settings of a stream. `None` means that everything is retained for now.

@@ -2,6 +2,7 @@
 //! the index.
 
 mod barriers;
+mod keys;
 mod requests;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -21,6 +22,7 @@ use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{ShardHandle, ShardRequest};
 use crate::histories::contradicts_checkpoint;
+use crate::keyed_publish::AppendedKeys;
 use crate::message::LogPoint;
 use crate::pending_requests::{PendingRequests, PublishReply, ReplyChannel};
 use crate::producer_lookups::ProducerLookupQueue;
@@ -97,6 +99,7 @@ struct ShardTaskState {
     /// The batches that wait for a partition barrier, in arrival order.
     publishes_awaiting_barrier: BTreeMap<StreamId, Vec<WaitingPublish>>,
     barriers: LeaderBarriers,
+    appended_keys: AppendedKeys,
     /// The latest epoch passed to [`ShardHandle::notify_catalog_synced`].
     catalog_synced_epoch: Option<LeaderEpoch>,
     /// The seq up to which frames must be applied before the next input is handled. Applying is deferred so that
@@ -150,6 +153,7 @@ impl ShardTask {
             waiting_publishes: BTreeMap::new(),
             publishes_awaiting_barrier: BTreeMap::new(),
             barriers: LeaderBarriers::default(),
+            appended_keys: AppendedKeys::default(),
             catalog_synced_epoch: None,
             apply_through_seq: None,
             effects: Vec::new(),
@@ -606,6 +610,7 @@ impl ShardTaskState {
             self.fail_fatally(format!("cannot write to the index: {error}"));
             return count;
         }
+        self.appended_keys.evict(through);
         for frame in frames {
             if let (Some((traces, now)), Some(traced)) = (&traces, frame.trace_timing) {
                 traced.record_trace_step(self.task.kind, *now, &**traces);

@@ -62,6 +62,7 @@ pub fn build_publish(request: u64, event_count: u32, producer: Option<(i64, i32)
         producer,
         partitioning: None,
         position: None,
+        keys: None,
     }
 }
 

@@ -13,6 +13,7 @@ pub mod frame;
 pub mod identity;
 pub mod index;
 mod invariants;
+pub mod key_page;
 mod location;
 pub mod partition_barrier;
 mod priority;

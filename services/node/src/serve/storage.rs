@@ -27,6 +27,7 @@ use meridian_storage::{
     WriterConfig, WriterHandle,
 };
 use meridian_types::generation::Generation;
+use meridian_types::settings::Setting;
 use meridian_types::{Lane, LeaderEpoch, LogEnd, Offset, Seq, ShardId, StreamId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -303,6 +304,10 @@ impl Storage {
                     restored_at,
                     size_counts_from,
                     evictions: eviction_limits.of_stream(&catalog.state(), stream),
+                    idempotency_window: catalog
+                        .state()
+                        .stream(stream)
+                        .and_then(|row| Setting::get(&row.settings.labels)),
                 })
             });
             let disk_full_policy = match storage_config.when_full {

@@ -361,6 +361,7 @@ pub fn publish_from_wire(publish: v1::ForwardPublish) -> Option<ShardPublishRequ
         event_count,
         producer,
         partitioning: publish.choice.map(partitioning_from_wire),
+        keys: None,
         position: publish.position.map(|position| BatchPosition {
             previous_end: Offset(position.previous_end),
             offset: Offset(position.offset),

@@ -633,6 +633,7 @@ impl MirrorRepairer<'_> {
                 producer: None,
                 partitioning: None,
                 position: None,
+                keys: None,
             };
             if self.remote_home(&catalog, header.stream).is_some() {
                 forwarded.push(publish);

@@ -299,7 +299,7 @@ async fn fence_region(
     shards.retain(|shard| {
         catalog.may_store_shard(writer.region, shard.no) && catalog.may_store_shard(local_region, shard.no)
     });
-    let (mut ends, log_ends) = tokio::join!(
+    let ((mut ends, _), log_ends) = tokio::join!(
         Box::pin(fetch_fenced_end_offsets(admin, row, writer, revision, false)),
         Box::pin(fenced_log_ends(admin, writer.region, &shards))
     );

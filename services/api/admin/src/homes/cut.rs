@@ -19,7 +19,7 @@ use meridian_reads::log_ends::{log_ends_in, replicas_at};
 use meridian_reads::lost_tails::lanes_with_lost_tail;
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
-use meridian_shard::{PublishError, PublishRejection, ShardHandle};
+use meridian_shard::{PublishError, PublishRejection, ShardHandle, has_stream_keys};
 use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, move_fence_rows};
 use meridian_types::home::StreamHome;
@@ -103,6 +103,18 @@ pub(crate) async fn local_fenced_end_offsets(
     Ok((extents, other_shards))
 }
 
+/// Whether this node's replicas have any idempotency keys of a stream.
+pub(crate) async fn has_local_keys(admin: &Admin, stream: StreamId) -> Result<bool, ApiError> {
+    let (reader, row) = (admin.shard_host().reader(), admin.catalog().state().stream(stream).cloned());
+    let shards = row.map(|row| admin.reads().shards_of_stream(&row)).unwrap_or_default();
+    run_blocking(move || {
+        shards
+            .into_iter()
+            .try_fold(false, |found, shard| Ok(found || has_stream_keys(&reader, shard, stream)?))
+    })
+    .await
+}
+
 /// Returns the shard of the old home's transaction coordinator and the move's target, if other regions could force away
 /// the coupled streams that a stream's pending move leaves behind.
 fn journal_to_fence(admin: &Admin, stream: &StreamRow) -> Option<(ShardId, RegionId)> {
@@ -140,21 +152,24 @@ async fn fence_shard(admin: &Admin, leader: &ShardHandle, stream: StreamId, revi
     leader.watch_progress().wait_for(|progress| progress.applied_seq >= appended).await.ok().map(drop)
 }
 
-/// Asks the nodes of `writer` for the final end offsets of its lanes, until every shard's leader has responded.
+/// Asks the nodes of `writer` for the final end offsets of its lanes, until every shard's leader has responded. Also
+/// returns whether the stream has idempotency keys.
 pub(super) async fn fetch_fenced_end_offsets(
     admin: &Admin,
     stream: &StreamRow,
     writer: Origin,
     revision: u64,
     divides_coupled_set: bool,
-) -> BTreeMap<Lane, Offset> {
-    let (mut pending_shards, mut ends) =
-        (shards_of_stream(admin, stream, |origin| origin == writer), BTreeMap::new());
+) -> (BTreeMap<Lane, Offset>, bool) {
+    let (mut pending_shards, mut ends, mut has_keys) =
+        (shards_of_stream(admin, stream, |origin| origin == writer), BTreeMap::new(), false);
     pending_shards
         .extend(journal_to_fence(admin, stream).filter(|_| divides_coupled_set).map(|(journal, _)| journal));
     let query = |node: NodeId| async move {
         if node == admin.local_node().node {
-            return local_fenced_end_offsets(admin, stream.id, revision, divides_coupled_set).await.ok();
+            let (extents, other_shards) =
+                local_fenced_end_offsets(admin, stream.id, revision, divides_coupled_set).await.ok()?;
+            return Some((extents, other_shards, has_local_keys(admin, stream.id).await.ok()?));
         }
         let response = admin
             .reads()
@@ -162,17 +177,22 @@ pub(super) async fn fetch_fenced_end_offsets(
             .final_extents_of_old_home(node, stream.id, revision, divides_coupled_set)
             .await
             .ok()?;
-        Some((extents_from_wire(&response).ok()?, parse_unserved_shards(&response.not_here)))
+        Some((
+            extents_from_wire(&response).ok()?,
+            parse_unserved_shards(&response.not_here),
+            response.has_idempotency_keys,
+        ))
     };
     loop {
         let nodes = admin.reads().nodes_in(|region| region == writer.region);
         let mut responses: FuturesUnordered<_> = nodes.into_iter().map(query).collect();
         while let Some(response) = responses.next().await {
-            let Some((extents, other_shards)) = response else { continue };
+            let Some((extents, other_shards, node_has_keys)) = response else { continue };
+            has_keys |= node_has_keys;
             ends.extend(extents.iter().map(|extent| (extent.lane, extent.end_offset)));
             pending_shards.retain(|shard| other_shards.contains(shard));
             if pending_shards.is_empty() {
-                return ends;
+                return (ends, has_keys);
             }
         }
         sleep(FENCE_RETRY_DELAY).await;
@@ -217,12 +237,20 @@ pub(super) async fn find_planned_cut(
     let find_ends = |index: usize| async move {
         let (stream, home) = &streams[index];
         let is_divided = divided_sets.contains(&homes.coupled_set(stream.id));
-        let (mut wanted_ends, mut interval) = (
+        let ((mut wanted_ends, has_keys), mut interval) = (
             fetch_fenced_end_offsets(admin, stream, home.origin, home.revision, is_divided).await,
             INITIAL_MIRROR_POLL_INTERVAL,
         );
         // The new home also needs the earlier homes' lanes, to recognise retries.
         let catalog = admin.catalog().state();
+        if has_keys {
+            // Claims can follow the last event of their shard.
+            let (origins, local) = (home.origins(), admin.shard_host().local_origin());
+            let mut shards =
+                shards_of_stream(admin, stream, |origin| origins.contains(&origin) && origin != local);
+            shards.retain(|shard| !catalog.shard_has_ended(*shard));
+            Box::pin(wait_for_logs(admin, home.origin.region, &shards)).await?;
+        }
         for origin in home
             .origins()
             .into_iter()
@@ -268,13 +296,19 @@ pub(super) async fn find_planned_cut(
     if has_commits(admin, origin, tenant).await? {
         let mut shards = shards_of_shared_commits(admin, streams);
         shards.extend(journal_shard(admin, origin, tenant));
-        let journal = log_ends_in(admin.reads(), origin.region, &shards, SHARD_QUERY_TIMEOUT).await;
-        if let Some(shard) = shards.difference(&journal.confirmed).next() {
-            return Err(admin.reads().shard_unreachable_error(*shard));
-        }
-        wait_for_replicas(admin, &journal.ends).await;
+        wait_for_logs(admin, origin.region, &shards).await?;
     }
     Ok(commands)
+}
+
+/// Waits until this region has everything that `region` now stores of `shards`.
+async fn wait_for_logs(admin: &Admin, region: RegionId, shards: &BTreeSet<ShardId>) -> Result<(), ApiError> {
+    let logs = log_ends_in(admin.reads(), region, shards, SHARD_QUERY_TIMEOUT).await;
+    if let Some(shard) = shards.difference(&logs.confirmed).next() {
+        return Err(admin.reads().shard_unreachable_error(*shard));
+    }
+    wait_for_replicas(admin, &logs.ends).await;
+    Ok(())
 }
 
 /// Returns the shards with the other parts of the streams' commits, if coupled streams stay in the old home. A later

@@ -6,7 +6,8 @@ use futures::future::try_join_all;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use meridian_mirror::split_frames;
 use meridian_reads::local_replicas::run_blocking;
-use meridian_shard::{ShardHandle, gap_frame};
+use meridian_shard::{ShardHandle, gap_frame, lane_keys};
+use meridian_storage::key_page::KeyPage;
 use meridian_storage::{Frame, StateRow};
 use meridian_types::{Hlc, Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::copy_step::Action;
@@ -36,7 +37,7 @@ pub(super) async fn append(
     if work.refreshes_ends {
         refresh_ends(admin, layout, &mut ranges).boxed().await?;
     }
-    ranges.retain(|(_, range)| range.end > 0);
+    ranges.retain(|(_, range)| range.end > 0 || range.last_key_page > 0);
     let (budget, mut copiers) = (StepBudget::new(work.max_bytes), Vec::new());
     for (route, range) in &ranges {
         copiers.push(LaneCopier {
@@ -48,12 +49,12 @@ pub(super) async fn append(
         });
     }
     let copy = |index: usize| copiers[index].copy(&budget).boxed();
-    let lanes: Vec<v1::CopyLane> = futures::stream::iter(0..copiers.len())
+    let (lanes, has_all_keys): (Vec<v1::CopyLane>, Vec<bool>) = futures::stream::iter(0..copiers.len())
         .map(copy)
         .buffer_unordered(lane_concurrency(layout))
         .try_collect()
         .await?;
-    let is_partial = lanes.iter().any(|range| range.from < range.end);
+    let is_partial = lanes.iter().any(|range| range.from < range.end) || has_all_keys.contains(&false);
     let mut result = v1::CopyResult { is_partial, lanes, ..Default::default() };
     if is_partial {
         return Ok(result);
@@ -172,18 +173,38 @@ struct SourcePage {
 }
 
 impl LaneCopier<'_> {
-    /// Returns the range, whose `from` is the offset up to which the events and their producers are copied.
-    async fn copy(&self, budget: &StepBudget) -> Result<v1::CopyLane, ApiError> {
+    /// Returns the range, whose `from` is the offset up to which the events and their producers are copied. Also returns
+    /// whether the idempotency keys are copied.
+    async fn copy(&self, budget: &StepBudget) -> Result<(v1::CopyLane, bool), ApiError> {
         let mut producers = self.range.producers.clone().unwrap_or_default();
         let end = self.copy_events(&mut producers, budget).await?;
         while end >= self.range.end && producers.copied_end < self.range.end && !budget.is_spent() {
             self.copy_page_of_producers(&mut producers).await?;
         }
-        Ok(v1::CopyLane {
-            from: end.min(producers.copied_end),
-            producers: Some(producers),
-            ..self.range.clone()
-        })
+        let has_all_keys = end >= self.range.end && self.copy_key_pages(end, budget).await?;
+        let from = end.min(producers.copied_end);
+        Ok((v1::CopyLane { from, producers: Some(producers), ..self.range.clone() }, has_all_keys))
+    }
+
+    /// Copies the pages up to the first whose batch is not before `end`. Returns `false` if the budget does not suffice.
+    async fn copy_key_pages(&self, end: u64, budget: &StepBudget) -> Result<bool, ApiError> {
+        if self.range.last_key_page == 0 {
+            return Ok(true);
+        }
+        let (reader, LaneRoute { target, target_shard, .. }) = (self.admin.shard_host().reader(), self.route);
+        let mut last_key_page =
+            run_blocking(move || Ok(lane_keys(&reader, target_shard, target).last_page_number()?)).await?;
+        while last_key_page < self.range.last_key_page {
+            if budget.is_spent() {
+                return Ok(false);
+            }
+            let range = v1::CopyLane { lane: self.range.lane, end, last_key_page, ..Default::default() };
+            let rows = rows_from_wire(&self.copy_rows(Action::ReadKeyPages(range), &[]).await?.rows);
+            let Some(last) = rows.last().and_then(KeyPage::from_row) else { break };
+            last_key_page = last.number;
+            budget.spend(rows.iter().map(StateRow::encoded_len).sum());
+        }
+        Ok(true)
     }
 
     /// Returns the end of the copy.

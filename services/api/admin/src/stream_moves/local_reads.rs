@@ -3,7 +3,9 @@
 use meridian_mirror::join_frames;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::stale_values::is_lane_stale;
+use meridian_shard::lane_keys;
 use meridian_storage::Frame;
+use meridian_storage::key_page::KeyPage;
 use meridian_storage::partition_barrier::BarrierRowKind;
 use meridian_types::checksum::crc32c;
 use meridian_types::{Lane, NodeId, Offset, ProducerId};
@@ -47,6 +49,7 @@ pub(super) async fn read_locally(
             read_producers(admin, layout.route(range)?, range.from, &step.page).await
         }
         Some(Action::ReadRetryRows(range)) => read_retry_rows(admin, layout.route(range)?, &step.page).await,
+        Some(Action::ReadKeyPages(range)) => read_key_pages(admin, layout.route(range)?, range).await,
         _ => Err(blocked("the step has an unknown action")),
     }
 }
@@ -136,6 +139,32 @@ async fn read_producers(
     producers.retain(|(_, state)| state.batches.last().is_none_or(|last| last.base_offset.0 >= from));
     let rows = producers.into_iter().map(|(id, state)| row_to_wire(state.into_copied_row(route.target, id)));
     Ok(v1::CopyResult { rows: rows.collect(), next_page: next_page.into(), ..Default::default() })
+}
+
+async fn read_key_pages(
+    admin: &Admin,
+    route: LaneRoute,
+    range: &v1::CopyLane,
+) -> Result<v1::CopyResult, ApiError> {
+    let (reader, end, mut last_number) =
+        (admin.shard_host().reader(), Offset(range.end), range.last_key_page);
+    let rows = run_blocking(move || {
+        let (keys, mut rows, mut bytes) =
+            (lane_keys(&reader, route.source_shard, route.source), Vec::new(), 0);
+        // A page whose batch is not copied can still become a claim.
+        while bytes < PAGE_BYTES
+            && let Some(stored) = keys.page_after(last_number)?.filter(|stored| !stored.page.is_past(end))
+        {
+            last_number = stored.page.number;
+            let row = KeyPage { lane: route.target, is_copy: true, ..stored.page }.to_row();
+            bytes += row.encoded_len();
+            rows.push(row_to_wire(row));
+        }
+        Ok(rows)
+    })
+    .await?;
+    local_leader(admin, route.source_shard)?;
+    Ok(v1::CopyResult { rows, ..Default::default() })
 }
 
 async fn read_retry_rows(admin: &Admin, route: LaneRoute, page: &[u8]) -> Result<v1::CopyResult, ApiError> {

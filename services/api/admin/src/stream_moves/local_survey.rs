@@ -4,6 +4,7 @@ use futures::future::try_join_all;
 use meridian_coordination::content_key::{CONTENT_KEY_ROW_PREFIX, ContentKey, content_key_prefix};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_region::diverged_shards;
+use meridian_shard::lane_keys;
 use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, copy_fence_row, move_fence_rows};
 use meridian_types::{ShardId, StreamId, TenantId};
@@ -65,9 +66,11 @@ pub(super) async fn survey_led_shards(
             for (stored, shard, ends) in
                 [(source, source_shard, &mut result.lanes), (target, target_shard, &mut result.copies)]
             {
-                if shards.contains(&shard)
-                    && let Some(state) = reader.lane_state(stored)?
-                {
+                if !shards.contains(&shard) {
+                    continue;
+                }
+                let last_key_page = lane_keys(&reader, shard, stored).last_page_number()?;
+                if let Some(state) = reader.lane_state(stored)? {
                     let (end, published_bytes) =
                         (state.end_offset.0, reader.published_bytes(stored, &state)?);
                     let stable = reader.last_stable_offset(stored, &state)?;
@@ -78,8 +81,11 @@ pub(super) async fn survey_led_shards(
                         last_hlc: state.last_hlc.0,
                         retained_bytes: state.total_bytes.saturating_sub(state.dropped_bytes),
                         stable_offset: if stable > state.start_offset { stable.0 } else { 0 },
+                        last_key_page,
                         ..Default::default()
                     });
+                } else if last_key_page > 0 {
+                    ends.push(v1::CopyLane { lane: Some(lane.into()), last_key_page, ..Default::default() });
                 }
             }
         }

@@ -68,7 +68,7 @@ impl Round<'_> {
                 .iter()
                 .try_for_each(|(route, goal)| self.survey.check_final_end(self.layout, route, goal.end))?;
         }
-        goals.retain(|(_, goal)| goal.end > 0);
+        goals.retain(|(_, goal)| goal.end > 0 || goal.last_key_page > 0);
         let appended = match earlier {
             Some(earlier) if self.is_complete(&earlier, &goals) => earlier,
             _ => self.append(&goals, false, &mut partial_steps).await?,
@@ -90,7 +90,7 @@ impl Round<'_> {
     }
 
     fn is_complete(&self, appended: &AppendedCopy, goals: &[(LaneRoute, v1::CopyLane)]) -> bool {
-        let totals = |range: &v1::CopyLane| (range.end, range.published_bytes);
+        let totals = |range: &v1::CopyLane| (range.end, range.published_bytes, range.last_key_page);
         goals.iter().all(|(route, goal)| appended.lanes.get(&route.lane).map(totals) == Some(totals(goal)))
             && appended.rows.iter().all(|(shard, rows)| *rows == self.survey.rows_for(self.layout, *shard))
     }

@@ -228,6 +228,7 @@ impl Survey {
             std::cmp::Reverse((
                 Some(region) == writer,
                 self.source_end(region, lane),
+                self.sources.get(&(region, lane)).map(|source| source.last_key_page),
                 region == target_shard.origin.region,
             ))
         });

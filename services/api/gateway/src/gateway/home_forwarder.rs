@@ -54,11 +54,25 @@ pub(crate) struct PendingForward {
 pub(crate) struct HomeForwarder {
     queues: Mutex<HashMap<RegionId, mpsc::UnboundedSender<ForwardedBatch>>>,
     domain_budget: Arc<ByteBudget>,
+    key_step_failures: Mutex<HashMap<RegionId, usize>>,
 }
 
 impl HomeForwarder {
     pub fn new(request_budget_bytes: u64) -> Self {
-        Self { queues: Mutex::default(), domain_budget: ByteBudget::new(request_budget_bytes / 2) }
+        let domain_budget = ByteBudget::new(request_budget_bytes / 2);
+        Self { queues: Mutex::default(), domain_budget, key_step_failures: Mutex::default() }
+    }
+
+    /// Returns a number that selects the node of `home` that receives the steps of PublishOnce calls.
+    pub fn key_step_rotation(&self, home: RegionId) -> usize {
+        self.key_step_failures.lock().get(&home).copied().unwrap_or(0)
+    }
+
+    /// Selects the next node, unless a concurrent step has already done so.
+    pub fn record_key_step_failure(&self, home: RegionId, rotation: usize) {
+        let mut failures = self.key_step_failures.lock();
+        let current = failures.entry(home).or_default();
+        *current = (*current).max(rotation + 1);
     }
 
     /// Admits a batch of a failover domain. Such batches get half of the request memory and of a call's slots, so that a

@@ -10,6 +10,7 @@ pub mod dry_run;
 mod history_cache;
 mod history_scan;
 pub(crate) mod home_forwarder;
+pub(crate) mod key_history;
 pub(crate) mod late_filters;
 pub mod observed_clients;
 pub(crate) mod partition_increases;
@@ -46,6 +47,7 @@ use self::denials::DenialAggregator;
 use self::dry_run::DryRun;
 use self::history_cache::RegionalHistoryCache;
 use self::home_forwarder::HomeForwarder;
+use self::key_history::KeyHistory;
 use self::late_filters::LateFilterCache;
 use self::observed_clients::{ClientObservation, ClientRole, ClientSoftware, ObservedClients};
 use self::partition_increases::PartitionIncreaseTracker;
@@ -112,6 +114,7 @@ struct Inner {
     delivery_scheduler: DeliveryScheduler,
     partition_increases: PartitionIncreaseTracker,
     home_forwarder: HomeForwarder,
+    key_history: KeyHistory,
     late_filters: LateFilterCache,
     regional_history: RegionalHistoryCache,
     stream_counter_table: StreamCounterTable,
@@ -165,6 +168,7 @@ impl Gateway {
             reads,
             config,
             partition_increases: PartitionIncreaseTracker::default(),
+            key_history: KeyHistory::default(),
             late_filters: LateFilterCache::default(),
             regional_history: RegionalHistoryCache::default(),
             stream_counter_table: StreamCounterTable::default(),
@@ -225,6 +229,10 @@ impl Gateway {
 
     pub(crate) fn home_forwarder(&self) -> &HomeForwarder {
         &self.shared.home_forwarder
+    }
+
+    pub(crate) fn key_history(&self) -> &KeyHistory {
+        &self.shared.key_history
     }
 
     pub(crate) fn late_filters(&self) -> &LateFilterCache {

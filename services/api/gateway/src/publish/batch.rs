@@ -32,6 +32,7 @@ use crate::publish::confirm::{confirm_reply, must_confirm_reply};
 use crate::publish::contract::{
     check_contract_inline, find_contract_violations, has_enforced_contract, report_contract_violations,
 };
+use crate::publish::delivery_times::DeliveryTimeLimits;
 use crate::publish::errors::SUGGESTED_RETRY_DELAY;
 pub use crate::publish::errors::batch_error_to_api;
 pub(crate) use crate::publish::errors::publish_error_to_api;
@@ -275,6 +276,7 @@ impl Gateway {
         let limits = batch_limits(self, stream, source);
         let (allow_transactional, partitioning) = match source {
             BatchSource::MeridianClient(partitioning) => (false, partitioning),
+            BatchSource::Import => (false, None),
             BatchSource::KafkaClient => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.transactions_enabled() {
@@ -301,6 +303,16 @@ impl Gateway {
         };
         let checked_batch =
             self.build_validated_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
+        if checked_batch.batch_info.has_delivery_times
+            && may_be_stored
+            && !matches!(source, BatchSource::Import)
+            && let Err(error) = DeliveryTimeLimits::of_stream(self, stream)
+                .check_batch(stream.name.as_str(), checked_batch.publish_request.batch.clone())
+            // The batch may have been stored before the stream's retention was reduced.
+            && !Box::pin(self.is_duplicate(stream, &checked_batch)).await?
+        {
+            return Err(error);
+        }
         if !matches!(verdict, BatchVerdict::Valid) {
             Box::pin(self.enforce_contract(stream, &checked_batch, verdict)).await?;
         }
@@ -365,7 +377,14 @@ impl Gateway {
                 (marker.fences_previous_epoch.then_some(marker_producer), batch.len() - HEADER_BYTES);
             (
                 batch,
-                BatchInfo { event_count: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes },
+                BatchInfo {
+                    event_count: 1,
+                    producer,
+                    max_timestamp,
+                    codec: Codec::None,
+                    uncompressed_bytes,
+                    has_delivery_times: false,
+                },
             )
         });
         let batch = self.build_validated_batch(
@@ -437,6 +456,7 @@ impl Gateway {
             producer: batch_info.producer,
             partitioning,
             position: None,
+            keys: None,
         };
         let shard = self.shard_host().local_shard_id(stream.id, partition, stream.shard_set_shards);
         let AckPolicy { min_regions, deadline } = ack_policy;
@@ -638,21 +658,29 @@ impl Gateway {
         queued: &QueuedBatch,
         result: Result<PublishAck, PublishRejection>,
     ) -> Result<v1::PublishedBatch, ApiError> {
-        let (frame, min_regions) = (
-            result.as_ref().ok().map(|ack| self.frame_position(ack, queued.shard())),
-            queued.sent_batch.min_regions,
-        );
-        let mut published = self.build_publish_response(result, &queued.sent_batch)?;
         let reported_regions = queued.storing_regions.as_ref().and_then(|report| report.get()?.as_ref().ok());
-        if let (Some(regions), Some(first_position)) =
-            (reported_regions.or(queued.confirmed_regions.as_ref()), &mut published.first)
-        {
+        let known_regions = reported_regions.or(queued.confirmed_regions.as_ref());
+        self.finish_reply(&queued.sent_batch, result, known_regions, queued.deadline).await
+    }
+
+    /// Like [`Self::finish_acknowledged_publish`]. Does not wait if `known_regions` lists the regions that store the batch.
+    pub(super) async fn finish_reply(
+        &self,
+        sent: &SentBatchInfo,
+        result: Result<PublishAck, PublishRejection>,
+        known_regions: Option<&Vec<String>>,
+        deadline: Instant,
+    ) -> Result<v1::PublishedBatch, ApiError> {
+        let (frame, min_regions) =
+            (result.as_ref().ok().map(|ack| self.frame_position(ack, sent.shard)), sent.min_regions);
+        let mut published = self.build_publish_response(result, sent)?;
+        if let (Some(regions), Some(first_position)) = (known_regions, &mut published.first) {
             first_position.regions.clone_from(regions);
             first_position.missing_regions = min_regions.saturating_sub(regions.len() as u32);
         } else if let (Some(frame), Some(first_position)) =
             (frame.filter(|_| min_regions > 1), &mut published.first)
         {
-            self.wait_for_regions(frame, min_regions, queued.deadline).await;
+            self.wait_for_regions(frame, min_regions, deadline).await;
             self.set_durable_regions(first_position, frame, min_regions);
         }
         Ok(published)

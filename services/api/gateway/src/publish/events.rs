@@ -37,7 +37,7 @@ use meridian_transport::request_messages::RequestMessage;
 const EVENT_OVERHEAD_BYTES: usize = 32;
 /// Memory overhead of one decoded event and its result. It is budgeted because two bytes on the wire are enough to
 /// create an event.
-const DECODED_EVENT_OVERHEAD_BYTES: u64 = 384;
+pub(super) const DECODED_EVENT_OVERHEAD_BYTES: u64 = 384;
 const DECODED_HEADER_OVERHEAD_BYTES: u64 = 192;
 /// Decoded events up to this size need no memory reservation, because the fixed memory allowance per request covers
 /// them.
@@ -52,7 +52,10 @@ const _: () = assert!(
 );
 
 /// Reserves memory for a request's decoded events, in addition to the memory of its encoded message.
-async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {
+pub(super) async fn reserve_decode_memory(
+    gateway: &Gateway,
+    counts: PublishCounts,
+) -> Result<BytePermit, ApiError> {
     let (events, headers) = (counts.event_count as u64, counts.header_count as u64);
     let extra_batches = events.saturating_sub(ASSUMED_BATCHES_PER_PUBLISH).min(PARTITIONS.into());
     let decoded_bytes = events * DECODED_EVENT_OVERHEAD_BYTES
@@ -63,6 +66,36 @@ async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Resu
     }
     // Waiting here cannot deadlock, because a holder of this memory reservation never waits for another one.
     gateway.memory_budgets().decoded_event_memory.acquire_with_timeout(decoded_bytes, "large publishes").await
+}
+
+/// Resolves the stream of a unary publish, and checks the caller's quotas and the requested durability.
+pub(super) async fn admit_request(
+    gateway: &Gateway,
+    (name, expected_id): (Option<&v1::StreamRef>, u64),
+    (durability, deadline_ms): (Option<&v1::Durability>, u64),
+    event_count: usize,
+    max_partition: Option<u32>,
+) -> Result<(Arc<StreamRow>, AckPolicy), ApiError> {
+    let mut stream = gateway.resolve_locally_stored_stream(name, expected_id).await?;
+    if gateway.is_cut_off(stream.id) {
+        return Err(no_quorum_error_for(gateway, stream.id));
+    }
+    let quotas = gateway.caller_quotas(stream.tenant);
+    quotas.check_storage_and_mirroring_quotas()?;
+    gateway.check_quotas(&quotas, PUBLISH_RATE_LIMIT_KINDS, UNARY_CALL_QUOTA_GRACE_PERIOD)?;
+    let min_regions = gateway.required_regions(durability, &stream)?;
+    // Check only for an empty request, because a request with too many events was rejected before decoding.
+    if event_count == 0 {
+        return Err(ApiError::new(
+            Reason::InvalidArgument,
+            format!("a publish request must contain 1 to {MAX_PUBLISH_EVENTS} events, not 0"),
+        ));
+    }
+    if max_partition.is_some_and(|partition| partition >= stream.settings.partitions) {
+        (_, stream) = gateway.lookup_stream_in_current_catalog(name, expected_id).await?;
+    }
+    gateway.partition_increases().wait_until_propagated(&stream, gateway.catalog(), gateway.region()).await;
+    Ok((stream, AckPolicy { min_regions, deadline: deadline_from_timeout(deadline_ms) }))
 }
 
 /// Publishes a request's events, and returns the response with its memory permit. `keyless_partition` chooses the
@@ -80,37 +113,24 @@ pub(crate) async fn publish_events(
     message_permit = message_permit.split(bytes.len() as u64 + max_batches * BATCH_MEMORY_OVERHEAD_BYTES);
     let mut decode_permit = reserve_decode_memory(gateway, counts).await?;
     let request: v1::PublishRequest = decode_message(bytes)?;
-    let mut stream =
-        gateway.resolve_locally_stored_stream(request.stream.as_ref(), request.stream_id).await?;
-    if gateway.is_cut_off(stream.id) {
-        return Err(no_quorum_error_for(gateway, stream.id));
-    }
-    let quotas = gateway.caller_quotas(stream.tenant);
-    quotas.check_storage_and_mirroring_quotas()?;
-    gateway.check_quotas(&quotas, PUBLISH_RATE_LIMIT_KINDS, UNARY_CALL_QUOTA_GRACE_PERIOD)?;
-    let min_regions = gateway.required_regions(request.durability.as_ref(), &stream)?;
-    // Check only for an empty request, because a request with too many events was rejected before decoding.
-    if request.events.is_empty() {
-        return Err(ApiError::new(
-            Reason::InvalidArgument,
-            format!("a publish request must contain 1 to {MAX_PUBLISH_EVENTS} events, not 0"),
-        ));
-    }
     let max_partition = request.events.iter().filter_map(|event| event.partition).max();
-    if max_partition.is_some_and(|partition| partition >= stream.settings.partitions) {
-        (_, stream) =
-            gateway.lookup_stream_in_current_catalog(request.stream.as_ref(), request.stream_id).await?;
-    }
-    gateway.partition_increases().wait_until_propagated(&stream, gateway.catalog(), gateway.region()).await;
-    let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };
+    let (stream, ack_policy) = admit_request(
+        gateway,
+        (request.stream.as_ref(), request.stream_id),
+        (request.durability.as_ref(), request.deadline_ms),
+        request.events.len(),
+        max_partition,
+    )
+    .await?;
     let (now, limits) =
         (gateway.clock().now(), batch_limits(gateway, &stream, BatchSource::MeridianClient(None)));
     if let Some(producer) = request.producer.as_ref().map(parse_producer).transpose()? {
         // Keyless events are partitioned by producer id, so that a retry goes to the same partition as the original
         // and is detected as a duplicate.
         let candidates = CandidatePartitions::new(&stream, &request.events, producer.id.0 as u32);
-        let events = request.events.into_iter().map(|event| event_from_wire(event, now)).collect();
-        let batch = encode_batch(events, Some(producer), limits)?;
+        let events: Vec<_> = request.events.into_iter().map(|event| event_from_wire(event, now)).collect();
+        let batch = encode_batch(events.iter(), Some(producer), limits)?;
+        drop(events);
         let batch_memory_permit = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
         drop(message_permit);
         let publish_result =
@@ -135,7 +155,9 @@ pub(crate) async fn publish_events(
         let (indices, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
         results.resize(results.len() + indices.len(), None);
         let mut keyed_batch = None;
-        let queued = match encode_batch(events, None, limits) {
+        let batch = encode_batch(events.iter(), None, limits);
+        drop(events);
+        let queued = match batch {
             Ok(batch) => {
                 keyed_batch = is_partitioned_by_key.then(|| batch.clone());
                 let batch_memory_permit = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
@@ -207,7 +229,7 @@ async fn republish(
     for (partition, events) in regroup_by_key(batch, partition, stream.settings.partitions)? {
         let (indices, events): (Vec<usize>, Vec<Event>) = events.into_iter().unzip();
         let enqueue = Box::pin(async {
-            let batch = encode_batch(events, None, batch_limits(gateway, &stream, source))?;
+            let batch = encode_batch(events.iter(), None, batch_limits(gateway, &stream, source))?;
             let memory = BatchMemoryPermits::default();
             let checked = gateway
                 .validate_admitted_batch(&stream, partition, batch, ack_policy, memory, source)
@@ -301,7 +323,7 @@ fn group_by_partition(
     groups
 }
 
-fn event_from_wire(event: v1::Event, now: Timestamp) -> Event {
+pub(super) fn event_from_wire(event: v1::Event, now: Timestamp) -> Event {
     let headers = event.headers.into_iter().map(|h| Header { key: h.key, value: h.value }).collect();
     let timestamp = event.timestamp_ms.map_or(now, Timestamp);
     Event { key: event.key, value: event.value, headers, timestamp }
@@ -320,17 +342,17 @@ fn take_batch_memory(
     BatchMemoryPermits::new(message, decode_permit.split(shortfall_bytes))
 }
 
-fn encode_batch(
-    events: Vec<Event>,
+pub(super) fn encode_batch<'a>(
+    events: impl Iterator<Item = &'a Event> + Clone,
     producer: Option<IdempotentProducer>,
     limits: BatchLimits,
 ) -> Result<Bytes, ApiError> {
-    let capacity_bytes = events.iter().map(|event| event.payload_bytes() + EVENT_OVERHEAD_BYTES).sum();
+    let capacity_bytes = events.clone().map(|event| event.payload_bytes() + EVENT_OVERHEAD_BYTES).sum();
     let mut builder = BatchBuilder::new(Codec::None).with_limits(limits).with_capacity(capacity_bytes);
     if let Some(producer) = producer {
         builder = builder.with_producer(producer);
     }
-    for event in &events {
+    for event in events {
         builder.push(event).map_err(batch_error_to_api)?;
     }
     builder.build().map_err(batch_error_to_api)
@@ -363,7 +385,7 @@ fn to_event_result(published: &Result<v1::PublishedBatch, ApiError>, index: u64)
         }
         Err(error) => Outcome::Error(error.clone().into()),
     };
-    v1::EventResult { result: Some(result) }
+    v1::EventResult { result: Some(result), duplicate: false }
 }
 
 #[cfg(test)]
@@ -375,7 +397,7 @@ mod tests {
         let mut keys = (0..100).map(|no: u32| Bytes::from(no.to_string()));
         let key = keys.find(|key| partition_for_key(key, 4) == Partition(3));
         let events = [key.clone(), None, key].map(|key| Event { key, ..Event::default() });
-        let batch = encode_batch(events.into(), None, BatchLimits::DEFAULT).unwrap();
+        let batch = encode_batch(events.iter(), None, BatchLimits::DEFAULT).unwrap();
         let mut placed = Vec::new();
         for (partition, events) in regroup_by_key(batch, Partition(1), 4).unwrap() {
             placed.extend(events.iter().map(|(index, _)| (partition.0, *index)));

@@ -94,6 +94,7 @@ async fn enqueue_forwarded_batch(
         max_timestamp: Timestamp(view.max_timestamp().max(0).cast_unsigned()),
         codec: view.codec().unwrap_or(Codec::None),
         uncompressed_bytes: publish_request.batch.len(),
+        has_delivery_times: false,
     };
     if publish_request.position.is_none() && catalog.domain_of(stream.id).is_none() {
         // The shard rejects the batch if the stream has become an ordered stream, whose retries stay in their own region.

@@ -186,7 +186,7 @@ impl<'a> Placement<'a> {
             return Ok(marker);
         }
         if !self.is_restoring {
-            let source = BatchSource::MeridianClient(None);
+            let source = BatchSource::Import;
             return gateway
                 .validate_admitted_batch(stream, partition, placed.batch, ack_policy, memory, source)
                 .await;

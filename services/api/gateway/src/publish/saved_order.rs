@@ -144,6 +144,7 @@ async fn append_records(
                 max_timestamp: gateway.clock().now(),
                 codec: Codec::None,
                 uncompressed_bytes: publish_request.batch.len(),
+                has_delivery_times: false,
             },
             publish_request,
             shard,

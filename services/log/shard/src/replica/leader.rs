@@ -224,6 +224,7 @@ impl Replica {
             producer,
             partitioning,
             position,
+            keys: _,
         } = publish;
         let mut send_rejection =
             |rejection| out.push(ReplicaEffect::Reject { request_id, reason: rejection });

@@ -18,12 +18,13 @@ use tokio::sync::oneshot;
 
 use super::ShardTaskState;
 use crate::handle::ShardRequest;
+use crate::keyed_publish::AppendedKeys;
 use crate::pending_requests::ReplyChannel;
 use crate::retry_rows::{
     MAX_RETRY_ROWS_PER_SPAN, expects_late_events, fingerprint, retry_row, retry_rows_prefix,
 };
 use crate::{
-    LaneEra, PublishAck, PublishRejection, ReplicaInput, ShardKind, ShardPublishRequest,
+    LaneEra, PublishAck, PublishRejection, ReplicaInput, RequestId, ShardKind, ShardPublishRequest,
     StoreStateRowsRequest,
 };
 
@@ -97,6 +98,13 @@ impl ShardTaskState {
             match last_recovered_hlc(&self.task.index, self.task.shard) {
                 Ok(hlc) => self.barriers.recovered_hlc = hlc,
                 Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
+            }
+            self.appended_keys = AppendedKeys::default();
+            if self.task.placement.accepts_internal_writes(self.task.shard)
+                && let Some(claim) = self.claim_for_missing_batch()
+            {
+                self.append_row(claim.to_row(), Timestamp(0));
+                self.appended_keys.record(self.task.replica.log_end().seq, claim);
             }
         }
         true
@@ -299,9 +307,14 @@ impl ShardTaskState {
         }
     }
 
-    fn append_row(&mut self, row: StateRow, earliest_time: Timestamp) {
+    /// Registers a write whose acknowledgement nobody awaits.
+    pub(super) fn unanswered_request(&mut self) -> RequestId {
         let (reply, _) = oneshot::channel::<Result<PublishAck, PublishRejection>>();
-        let request_id = self.pending_requests.add(ReplyChannel::Publish(Box::new(reply)));
+        self.pending_requests.add(ReplyChannel::Publish(Box::new(reply)))
+    }
+
+    fn append_row(&mut self, row: StateRow, earliest_time: Timestamp) {
+        let request_id = self.unanswered_request();
         let rows =
             StoreStateRowsRequest { request_id, tenant: TenantId(0), payload: StateRow::encode_all(&[row]) };
         self.step_at(ReplicaInput::StoreStateRows(rows), self.task.clock.now().max(earliest_time));

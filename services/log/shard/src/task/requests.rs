@@ -255,6 +255,14 @@ impl ShardTaskState {
                 if is_converting { PublishRejection::Switching } else { PublishRejection::NotLeader };
             return reply.complete(Err(rejection));
         }
+        // A new leader with a stale catalog may have missed that the home left and returned.
+        if publish.keys.as_ref().is_some_and(|keys| {
+            keys.write_revision != revision
+                || (self.task.placement.domain_term(publish.stream).is_some()
+                    && self.task.replica.leader_epoch() > self.catalog_synced_epoch)
+        }) {
+            return reply.complete(Err(PublishRejection::NotLeader));
+        }
         // Most markers have no sequence number, but must not overtake their producer's batches either.
         if !self.waiting_publishes.is_empty()
             && let Ok(id) = BatchView::new(&publish.batch).map(|batch| batch.producer_id())
@@ -350,11 +358,12 @@ impl ShardTaskState {
             placement.accepts_events(shard) && !placement.is_leaving_stream(shard, lane.stream);
         if accepts_events || (is_internal() && placement.accepts_internal_writes(shard)) {
             let home_revision = (home_revision > 0).then_some(home_revision);
-            let input = ReplicaInput::PublishInContext(
-                publish,
-                AppendContext { home_revision, era, last_applied_hlc },
-            );
-            self.step_at(input, self.barriers.publish_time(self.task.clock.now()));
+            let context = AppendContext { home_revision, era, last_applied_hlc };
+            let now = self.barriers.publish_time(self.task.clock.now());
+            match publish.keys.take() {
+                Some(keys) => self.publish_with_keys(publish, &keys, context, now),
+                None => self.step_at(ReplicaInput::PublishInContext(publish, context), now),
+            }
             if let Some(retry) = possible_retry {
                 self.append_retry_row(retry);
             }

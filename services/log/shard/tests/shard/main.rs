@@ -10,6 +10,7 @@ mod eras;
 mod erase;
 mod former_replica;
 mod host;
+mod keys;
 mod log_compaction;
 mod moved_home;
 mod node;

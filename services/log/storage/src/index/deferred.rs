@@ -67,6 +67,10 @@ impl DeferredChanges {
         Ok(())
     }
 
+    pub fn is_empty(&self) -> bool {
+        !self.is_active.load(Ordering::Acquire)
+    }
+
     /// Returns `None` if the key has no deferred change, and `Some(None)` if it was deleted.
     pub fn get(&self, family: Family, key: &[u8]) -> Option<Option<Vec<u8>>> {
         if !self.is_active.load(Ordering::Acquire) {

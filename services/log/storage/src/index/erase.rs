@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use meridian_types::{Lane, Offset, ShardId, Timestamp};
 
 use super::dead_bytes::DeadBytes;
+use super::key_rows::shard_row_key;
 use super::keys::{self, Family};
 use super::rows::FrameLocationsRow;
 use super::state_rows::state_row_key;
@@ -37,6 +38,9 @@ impl Index {
             self.delete_prefix(Family::Lanes, &keys::lane_key(lane))?;
         }
         self.delete_prefix(Family::Cursors, &state_row_key(shard, &[]))?;
+        for tag in [keys::LAST_KEYED_BATCH_TAG, keys::IDEMPOTENCY_KEY_TAG, keys::KEY_PAGE_TAG] {
+            self.delete_prefix(Family::Cursors, &shard_row_key(tag, shard, &[]))?;
+        }
         let mut range = KeyRange::prefix(&keys::shard_key(shard));
         loop {
             let rows = self.scan_rows::<FrameLocationsRow, _>(

@@ -32,6 +32,11 @@
 //!                                     ‖ count × recent marker (producer u64 ‖ number i32)
 //!            7 ‖ lane ‖ offset u64    v ‖ first offset u64 ‖ stable offset u64 ‖ unknown u8, for
 //!            ‖ producer id u64        a transaction that ended uncommitted at that offset
+//!            19 ‖ shard ‖ lane        writer's seq u64 ‖ value of the key page
+//!            ‖ page number u64
+//!            20 ‖ shard ‖ lane        page number u64 ‖ index in the page u32
+//!            ‖ idempotency key's hash
+//!            21 ‖ shard               key of the last page that a batch should follow
 //! usage      tenant u32 ‖ stream u64  v ‖ events u64 ‖ bytes u64
 //!            ‖ shard
 //! marks      shard                    v ‖ seq u64 ‖ log epoch u32 ‖ hlc u64 ‖ chain 16 bytes
@@ -85,6 +90,15 @@ pub const OPEN_TRANSACTIONS_KEY_TAG: u8 = 6;
 
 /// First key byte of an aborted transaction in the `cursors` column family.
 pub const ABORTED_TRANSACTION_KEY_TAG: u8 = 7;
+
+/// First key byte of a [key page](crate::key_page) in the `cursors` column family.
+pub const KEY_PAGE_TAG: u8 = 19;
+
+/// First key byte of the pointer from an idempotency key to its page in the `cursors` column family.
+pub const IDEMPOTENCY_KEY_TAG: u8 = 20;
+
+/// First key byte of the pointer to a shard's last page with a batch in the `cursors` column family.
+pub const LAST_KEYED_BATCH_TAG: u8 = 21;
 
 /// The key under which the index's format version is stored, in [`Family::Default`].
 pub const FORMAT_VERSION_KEY: &[u8] = b"format";
@@ -303,7 +317,7 @@ impl StoredFormatStatus {
     }
 }
 
-fn lane_and_number_key(id: Lane, number: u64) -> [u8; LANE_KEY_BYTES + 8] {
+pub(crate) fn lane_and_number_key(id: Lane, number: u64) -> [u8; LANE_KEY_BYTES + 8] {
     let mut key = [0; LANE_KEY_BYTES + 8];
     key[..LANE_KEY_BYTES].copy_from_slice(&lane_key(id));
     key[LANE_KEY_BYTES..].copy_from_slice(&number.to_be_bytes());

@@ -18,6 +18,11 @@ pub trait KeyValueStore: Send + Sync + 'static {
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Vec<u8>>, KvError>;
 
+    /// Returns the value of each key, in order.
+    fn get_many(&self, family: Family, keys: &[Vec<u8>]) -> Result<Vec<Option<Vec<u8>>>, KvError> {
+        keys.iter().map(|key| self.get(family, key)).collect()
+    }
+
     /// Returns up to `limit` pairs in `range` from a consistent snapshot, in the given direction.
     fn scan(
         &self,

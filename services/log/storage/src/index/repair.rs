@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_types::{Seq, ShardId, Timestamp};
 
-use super::keys::{FORMAT_VERSION_WITH_COMPACTION, Family};
+use super::key_rows::shard_row_key;
+use super::keys::{FORMAT_VERSION_WITH_COMPACTION, Family, KEY_PAGE_TAG};
 use super::state_rows::{split_seq_and_value, state_row_key};
 use super::{Index, IndexError, KeyRange, KvBatch, ScanDirection};
 use crate::FrameLocation;
 
 const ROWS_PER_LOOKUP: usize = 4096;
+const KEY_PAGES_PER_LOOKUP: usize = 64;
 
 impl Index {
     /// Returns the applied frames in the selected files. Reads the locations of all frames, and may miss some if a
@@ -44,21 +46,28 @@ impl Index {
         Ok(self.dropped_seq_range(shard, seq)?.map_or((seq, seq), |(first, last, _)| (first, last)))
     }
 
-    /// Returns the frames of a shard that have a live state row.
+    /// Returns the frames of a shard that have a live state row or key page.
     ///
     /// # Errors
     /// Fails if the index cannot be read.
     pub fn seqs_with_live_state_rows(&self, shard: ShardId) -> Result<BTreeSet<Seq>, IndexError> {
-        let (mut range, mut seqs) = (KeyRange::prefix(&state_row_key(shard, &[])), BTreeSet::new());
-        loop {
-            let rows = self.kv.scan(Family::Cursors, &range, ScanDirection::Forward, ROWS_PER_LOOKUP)?;
-            let Some((last_key, _)) = rows.last() else { return Ok(seqs) };
-            range.start_key.clone_from(last_key);
-            range.start_key.push(0);
-            for (key, value) in &rows {
-                seqs.insert(split_seq_and_value(key, value)?.0);
+        let mut seqs = BTreeSet::new();
+        for (prefix, limit) in [
+            (state_row_key(shard, &[]), ROWS_PER_LOOKUP),
+            (shard_row_key(KEY_PAGE_TAG, shard, &[]), KEY_PAGES_PER_LOOKUP),
+        ] {
+            let mut range = KeyRange::prefix(&prefix);
+            loop {
+                let rows = self.kv.scan(Family::Cursors, &range, ScanDirection::Forward, limit)?;
+                let Some((last_key, _)) = rows.last() else { break };
+                range.start_key.clone_from(last_key);
+                range.start_key.push(0);
+                for (key, value) in &rows {
+                    seqs.insert(split_seq_and_value(key, value)?.0);
+                }
             }
         }
+        Ok(seqs)
     }
 
     /// Counts bytes of volume files as dead, so that compaction removes them.

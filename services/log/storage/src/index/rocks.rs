@@ -190,6 +190,15 @@ impl KeyValueStore for RocksKeyValueStore {
         self.db.get_cf(self.family(family)?, key).map_err(|error| self.to_kv_error(KvOperation::Read, error))
     }
 
+    fn get_many(&self, family: Family, keys: &[Vec<u8>]) -> Result<Vec<Option<Vec<u8>>>, KvError> {
+        if !self.deferred.is_empty() {
+            return keys.iter().map(|key| self.get(family, key)).collect();
+        }
+        let values = self.db.batched_multi_get_cf(self.family(family)?, keys, false).into_iter();
+        let values = values.map(|value| Ok(value?.map(|value| value.to_vec())));
+        values.collect::<Result<_, _>>().map_err(|error| self.to_kv_error(KvOperation::Read, error))
+    }
+
     fn scan(
         &self,
         family: Family,
@@ -344,6 +353,11 @@ fn family_options(family: Family, config: &RocksConfig, cache: &Cache) -> Result
     let mut options = Options::default().get_options_from_string(&insert_hint_option)?;
     options.set_block_based_table_factory(&table_options);
     options.set_compression_type(DBCompressionType::Lz4);
+    if family == Family::Cursors {
+        // Most lookups of idempotency keys find nothing, and then skip the memtable.
+        options.set_memtable_whole_key_filtering(true);
+        options.set_memtable_prefix_bloom_ratio(0.03);
+    }
     // Allow any one column family up to a quarter of the memtable budget, rather than an equal share, because the
     // `places` and `offsets` families grow much faster than the others.
     options.set_write_buffer_size((config.memtable_bytes / 4).max(64 << 10));

@@ -3,10 +3,12 @@
 use bytes::Bytes;
 use meridian_types::ShardId;
 
+use super::key_rows::page_key;
 use super::keys::Family;
 use super::state_rows::{SEQ_PREFIX_BYTES, split_seq_and_value, state_row_key};
 use super::{Index, IndexError, KeyRange, ScanDirection};
 use crate::Frame;
+use crate::key_page::KeyPage;
 use crate::state_row::StateRow;
 
 impl Index {
@@ -48,7 +50,10 @@ impl Index {
         let shard = frame.header.shard_id();
         let Some(rows) = StateRow::decode_all(&frame.payload) else { return Ok(true) };
         for row in rows {
-            let full_key = state_row_key(shard, &row.key);
+            let full_key = match KeyPage::from_row(&row) {
+                Some(page) => page_key(shard, page.lane, page.number),
+                None => state_row_key(shard, &row.key),
+            };
             if let Some(value) = self.kv.get(Family::Cursors, &full_key)?
                 && split_seq_and_value(&full_key, &value)?.0 == frame.header.seq
             {

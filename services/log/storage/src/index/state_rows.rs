@@ -8,10 +8,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use meridian_types::{Seq, ShardId};
 
+use super::key_rows::{StoredKeyPage, write_key_pages};
 use super::keys::{self, Family};
 use super::rows::find_locations_row;
 use super::{IndexError, KeyRange, KeyValueStore, KvBatch, RowError, ScanDirection};
 use crate::FrameLocation;
+use crate::key_page::KeyPage;
 use crate::partition_barrier::BarrierRowKind;
 use crate::state_row::StateRow;
 
@@ -25,6 +27,7 @@ const ROWS_PER_PURGE_SCAN: usize = 1024;
 #[derive(Default)]
 pub(super) struct StateRowUpdates {
     rows: BTreeMap<Bytes, (Seq, Bytes)>,
+    key_pages: Vec<StoredKeyPage>,
     /// The bytes of state rows that have been overwritten, keyed by the seq of the frame that first wrote them.
     overwritten_bytes_by_seq: BTreeMap<Seq, u64>,
     /// State rows that were last written by a frame at or before this seq are deleted.
@@ -35,6 +38,10 @@ impl StateRowUpdates {
     /// Adds the state rows in a frame's payload. A payload that this release cannot decode is ignored.
     pub fn add(&mut self, seq: Seq, payload: &Bytes) {
         for row in StateRow::decode_all(payload).into_iter().flatten() {
+            if let Some(page) = KeyPage::from_row(&row) {
+                self.key_pages.push(StoredKeyPage { seq, page });
+                continue;
+            }
             // A frame can purge only the rows of earlier frames.
             self.purge_through_seq =
                 self.purge_through_seq.max(row.purge_through_seq().unwrap_or_default().min(seq.prev()));
@@ -60,7 +67,8 @@ impl StateRowUpdates {
         (first_seq, locations): (Seq, &[FrameLocation]),
         batch: &mut KvBatch,
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
-        let Self { mut rows, mut overwritten_bytes_by_seq, purge_through_seq } = self;
+        let Self { mut rows, key_pages, mut overwritten_bytes_by_seq, purge_through_seq } = self;
+        write_key_pages(kv, shard, key_pages, &mut overwritten_bytes_by_seq, batch)?;
         if purge_through_seq > Seq::ZERO {
             purge_state_rows(
                 kv,

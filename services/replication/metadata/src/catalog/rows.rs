@@ -321,6 +321,13 @@ impl StreamRow {
         self.placement.as_ref().map_or(origin, |placement| placement.custodian(origin))
     }
 
+    /// Returns the partition counts that the stream may have had, including the current one.
+    pub fn possible_partition_counts(&self) -> Vec<u32> {
+        let past = &self.past_partition_counts;
+        let forgotten_below = if past.len() < MAX_PAST_PARTITION_COUNTS { 0 } else { past[0] };
+        (1..forgotten_below).chain(past.iter().copied()).chain([self.settings.partitions]).collect()
+    }
+
     /// The number that identifies the stream's shard set, or 0 if it has none.
     pub fn first_shard(&self) -> ShardNo {
         ShardNo(self.shard_set_shards.map_or(0, |shards| shards.first))

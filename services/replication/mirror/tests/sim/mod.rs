@@ -630,6 +630,7 @@ impl Simulation {
                 producer: None,
                 partitioning: None,
                 position: None,
+                keys: None,
             };
             let now = self.skewed_time(LinkSide::Source).0;
             let mut observations = Vec::new();

@@ -253,6 +253,7 @@ pub fn build_publish(
         producer: Some(producer),
         partitioning: None,
         position: None,
+        keys: None,
     }
 }
 

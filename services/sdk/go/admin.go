@@ -32,23 +32,43 @@ func (c *Client) EnsureStream(ctx context.Context, stream string, settings *meri
 	}
 }
 
-// EnsureQueue creates a work queue if it does not exist. An existing queue keeps its settings.
-func (c *Client) EnsureQueue(ctx context.Context, stream, queue string, settings *meridianv1.QueueSettings) error {
+// QueueOption is an option of [Client.PutQueue] and [Client.EnsureQueue].
+type QueueOption func(*meridianv1.PutQueueRequest)
+
+// WithQueueFilter makes a queue deliver only the events that match a CEL expression: see [ConsumerOptions.Filter]. An event on which it
+// cannot be evaluated moves to the dead-letter queue. An empty expression removes the filter. Without this option, the filter is kept.
+func WithQueueFilter(filter string) QueueOption {
+	return func(request *meridianv1.PutQueueRequest) { request.Filter = &filter }
+}
+
+// EnsureQueue creates a work queue if it does not exist. An existing queue keeps its settings and its filter.
+func (c *Client) EnsureQueue(ctx context.Context, stream, queue string, settings *meridianv1.QueueSettings, options ...QueueOption) error {
 	found, err := c.getGroup(ctx, stream, queue)
 	// PutQueue rejects the name of a consumer group.
 	if ReasonOf(err) == ReasonGroupNotFound || err == nil && found.GetQueue() == nil {
-		_, err = c.PutQueue(ctx, stream, queue, settings)
+		_, err = c.PutQueue(ctx, stream, queue, settings, options...)
 	}
 	return err
 }
 
 // PutQueue creates a work queue or replaces all its settings, and returns those in effect. Unset fields revert to their defaults.
-func (c *Client) PutQueue(ctx context.Context, stream, queue string, settings *meridianv1.QueueSettings) (*meridianv1.QueueSettings, error) {
+func (c *Client) PutQueue(
+	ctx context.Context, stream, queue string, settings *meridianv1.QueueSettings, options ...QueueOption,
+) (*meridianv1.QueueSettings, error) {
 	name, err := c.Stream(ctx, stream)
 	if err != nil {
 		return nil, err
 	}
-	response, err := meridianv1.NewQueueServiceClient(c).PutQueue(ctx, &meridianv1.PutQueueRequest{Stream: name, Group: queue, Settings: settings})
+	request := &meridianv1.PutQueueRequest{Stream: name, Group: queue, Settings: settings}
+	for _, option := range options {
+		option(request)
+	}
+	if filter := request.GetFilter(); filter != "" {
+		if _, err := c.retry(ctx, c.nodes.pick, func(target *node) *Error { return c.checkFilter(ctx, target, filter) }); err != nil {
+			return nil, err
+		}
+	}
+	response, err := meridianv1.NewQueueServiceClient(c).PutQueue(ctx, request)
 	return response.GetSettings(), err
 }
 

@@ -64,6 +64,9 @@ type ConsumerOptions struct {
 	Timeout time.Duration
 	// OnGap determines what happens when events are missing. The default is GapReport.
 	OnGap GapPolicy
+	// Filter is a CEL expression, such as `headers.type == "refund" && value.amount > 100`. The node sends only the events that match. A
+	// cursor does not record the filter, so set it again when you resume. See also [Consumer.OnFilterFailure].
+	Filter string
 }
 
 // ConsumedEvent is an event with its position in the stream. The caller may retain its byte slices.
@@ -101,8 +104,9 @@ type Consumer struct {
 	partitionFilter map[uint32]bool
 	// The stream's partition count when a group assigned them. The server sends no more events once the stream has more.
 	assignedStreamPartitions uint32
-	// A group member shares it with its successive consumers.
-	stalls *stallReporter
+	// A group member shares these with its successive consumers.
+	stalls         *stallReporter
+	filterFailures *filterFailureReporter
 	// Nil unless BeforeDelivery was called.
 	beforeDelivery DeliveryHook
 	// If not nil, receives a lane's position after offsets that have no event to deliver, such as transaction markers.
@@ -139,7 +143,7 @@ func (c *Client) NewConsumer(stream string, options ConsumerOptions) (*Consumer,
 	if options.NotBefore.IsZero() {
 		options.NotBefore = options.From.time
 	}
-	consumer := &Consumer{client: c, name: stream, options: options, stalls: &stallReporter{}}
+	consumer := &Consumer{client: c, name: stream, options: options, stalls: &stallReporter{}, filterFailures: &filterFailureReporter{}}
 	consumer.progress.startsMidStream = options.From.isEnd || !options.From.time.IsZero()
 	if options.From.cursor != "" {
 		bytes, err := options.From.cursor.Bytes()
@@ -201,7 +205,7 @@ func (c *Consumer) Events(ctx context.Context) iter.Seq2[ConsumedEvent, error] {
 			failingFor := now.Sub(failingSince)
 			last := c.client.handleError(subscription.node, errorOf(err, nil), subscription.sentKey)
 			if !subscription.hasResponse {
-				last = c.explainForeignCursor(ctx, last)
+				last = c.explainForeignCursor(ctx, c.explainRefusedFilter(ctx, subscription.node, last))
 			}
 			retry := last.isRetryable()
 			pause := max(wait.next(), last.RetryAfter)
@@ -335,8 +339,12 @@ func (s *subscription) run(ctx context.Context) error {
 	if err != nil {
 		return streamError(err, func() *Error { return errorOf(err, nil) })
 	}
+	first := &meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Start{Start: start}}
+	if start.GetFilter() != "" {
+		first.Request = &meridianv1.SubscribeRequest_FilteredStart{FilteredStart: start}
+	}
 	// If Send fails, Recv returns the error.
-	_ = stream.Send(&meridianv1.SubscribeRequest{Request: &meridianv1.SubscribeRequest_Start{Start: start}})
+	_ = stream.Send(first)
 	for {
 		message, err := stream.Recv()
 		if err != nil {
@@ -372,6 +380,7 @@ func (s *subscription) start() (*meridianv1.SubscribeStart, error) {
 	start := &meridianv1.SubscribeStart{
 		Stream: c.stream, CreditBytes: uint64(c.options.CreditBytes), MaxMessageBytes: maxMessageBytes, LatestByKey: c.options.LatestByKey,
 		OnlyPartitions: slices.Sorted(maps.Keys(c.partitionFilter)), AssignedStreamPartitions: c.assignedStreamPartitions,
+		Filter: c.options.Filter,
 	}
 	var notBefore uint64
 	if !c.options.NotBefore.IsZero() {
@@ -442,6 +451,8 @@ func (s *subscription) handleMessage(message *meridianv1.SubscribeResponse) erro
 			s.consumer.onSkipped(lane, skipped.GetNext())
 		}
 		return s.recordLocalError(err)
+	case message.GetFilterFailure() != nil:
+		s.consumer.reportFilterFailure(message.GetFilterFailure())
 	case message.GetMark() != nil:
 		pos, err := readPosition(message.GetMark().GetCursor())
 		if err != nil {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+
+	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
 // Ack is the acknowledgement of a stored event, with its position.
@@ -15,8 +17,15 @@ type Ack struct {
 	Regions []string
 	// MissingRegions is the number of regions, required by the publisher or the stream, that did not confirm the event in time.
 	MissingRegions uint32
-	// Duplicate is true if an earlier attempt had already stored the event, but its response was lost.
+	// Duplicate is true if the event was already stored: by an attempt whose response was lost, or under the same idempotency key.
 	Duplicate bool
+}
+
+func ackOf(position *meridianv1.Position, isDuplicate bool) Ack {
+	return Ack{
+		Lane: laneOf(position.GetLane()), Offset: position.GetOffset(), HLC: position.GetHlc(), Regions: position.GetRegions(),
+		MissingRegions: position.GetMissingRegions(), Duplicate: isDuplicate,
+	}
 }
 
 // PublishError reports why an event was not acknowledged. The publisher has already retried transient failures.

@@ -92,6 +92,24 @@ func settingsError(format string, values ...any) *Error {
 	return &Error{Reason: ReasonBadSettings, Message: fmt.Sprintf(format, values...), Code: codes.InvalidArgument}
 }
 
+// unsupportedError reports that a node lacks a feature of release 0.4.0.
+func unsupportedError(feature, evidence string) *Error {
+	return &Error{
+		Reason:  ReasonVersionUnsupported,
+		Message: fmt.Sprintf("the node does not support %s, which need release 0.4.0 or later (%s)", feature, evidence),
+		Advice:  "Upgrade all nodes, and then run `meridian upgrade finalize`.",
+		Code:    codes.FailedPrecondition,
+	}
+}
+
+// explainUnimplemented replaces the error of a call that nodes before 0.4.0 do not have.
+func explainUnimplemented(err *Error, feature string) *Error {
+	if err.Code != codes.Unimplemented {
+		return err
+	}
+	return unsupportedError(feature, err.Message)
+}
+
 // errorOf converts a gRPC error and its trailer to an *Error.
 func errorOf(err error, trailer metadata.MD) *Error {
 	var known *Error
@@ -175,6 +193,11 @@ func (e *Error) isRetryable() bool {
 	default:
 		return false
 	}
+}
+
+// isAmbiguous reports whether a node may have executed the request, although the error is not retryable.
+func (e *Error) isAmbiguous() bool {
+	return e.Reason == ReasonInternal || e.Reason == ReasonDamaged || e.Code == codes.Unknown
 }
 
 // isAwaitingToken reports whether the call can be retried once the token source has returned a token. The node is not at fault.

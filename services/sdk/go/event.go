@@ -3,9 +3,12 @@
 package meridian
 
 import (
+	"bytes"
 	"fmt"
+	"slices"
 	"strconv"
 	"time"
+	"unicode/utf8"
 
 	"google.golang.org/grpc/codes"
 
@@ -20,6 +23,10 @@ const (
 	// Maximum number of headers in an event, and the highest timestamp in Unix milliseconds.
 	maxHeaders     = 1024
 	maxTimestampMs = 1<<48 - 1
+
+	maxIdempotencyKeyBytes = 256
+	deliverAtHeader        = "meridian-deliver-at"
+	maxDeliveryDelay       = 30 * 24 * time.Hour
 )
 
 // Header is an event header. Headers keep their order. See [WithPropagator] for the headers of a trace context.
@@ -40,6 +47,46 @@ type Event struct {
 	Time time.Time
 	// Partition, if not nil, selects the partition regardless of the key.
 	Partition *uint32
+	// IdempotencyKey, if not empty, makes it safe to publish the event again, also from another process. Within the stream's idempotency
+	// window, a repeat stores nothing, and its Ack has the first position and Duplicate set. It is text of up to 256 bytes.
+	IdempotencyKey string
+	// DeliverAt, if not zero, is the time before which work queues do not deliver the event, at most 30 days ahead. Consumers and groups
+	// receive the event at once.
+	DeliverAt time.Time
+}
+
+func isDeliveryTime(header Header) bool { return header.Key == deliverAtHeader }
+
+// setDeliveryHeader writes DeliverAt, rounded up to a millisecond, to a copy of the headers.
+func (e *Event) setDeliveryHeader() {
+	if !e.DeliverAt.IsZero() {
+		value := strconv.AppendInt(nil, max(e.DeliverAt.Add(time.Millisecond-1).UnixMilli(), 0), 10)
+		e.Headers = append(slices.DeleteFunc(slices.Clone(e.Headers), isDeliveryTime), Header{Key: deliverAtHeader, Value: value})
+	}
+}
+
+// clone returns a copy that shares no memory with the event, and has a timestamp.
+func (e *Event) clone() Event {
+	copied := *e
+	copied.Key, copied.Value, copied.Headers = bytes.Clone(e.Key), bytes.Clone(e.Value), slices.Clone(e.Headers)
+	for index, header := range e.Headers {
+		copied.Headers[index].Value = bytes.Clone(header.Value)
+	}
+	if e.Partition != nil {
+		copied.Partition = new(*e.Partition)
+	}
+	if e.Time.IsZero() {
+		copied.Time = time.Now()
+	}
+	return copied
+}
+
+func (e *Event) message() *meridianv1.Event {
+	message := &meridianv1.Event{Key: e.Key, Value: e.Value, TimestampMs: new(uint64(e.Time.UnixMilli())), Partition: e.Partition}
+	for _, header := range e.Headers {
+		message.Headers = append(message.Headers, &meridianv1.Header{Key: header.Key, Value: header.Value})
+	}
+	return message
 }
 
 func (e *Event) bytes() int {
@@ -77,6 +124,15 @@ func (e *Event) check(limit int) *Error {
 	}
 	if at := e.Time.UnixMilli(); !e.Time.IsZero() && (at < 0 || at > maxTimestampMs) {
 		return reject("invalid event time %s: the year must be between 1970 and 10889", e.Time)
+	}
+	if !e.DeliverAt.IsZero() && time.Until(e.DeliverAt) > maxDeliveryDelay {
+		return reject("invalid delivery time %s: it must be at most 30 days ahead", e.DeliverAt.Format(time.RFC3339))
+	}
+	if len(e.IdempotencyKey) > maxIdempotencyKeyBytes || !utf8.ValidString(e.IdempotencyKey) {
+		return reject("invalid idempotency key %.40q: expected UTF-8 text of at most %d bytes", e.IdempotencyKey, maxIdempotencyKeyBytes)
+	}
+	if e.IdempotencyKey != "" && slices.ContainsFunc(e.Headers, func(header Header) bool { return !utf8.ValidString(header.Key) }) {
+		return reject("invalid header name in the event with idempotency key %q: expected UTF-8 text", e.IdempotencyKey)
 	}
 	return nil
 }

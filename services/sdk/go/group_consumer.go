@@ -11,6 +11,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/google/uuid"
@@ -57,6 +58,9 @@ type GroupOptions struct {
 	Timeout time.Duration
 	// OnGap determines what happens when events are missing. The default is GapReport.
 	OnGap GapPolicy
+	// Filter is the CEL expression with which a new group is created: see [ConsumerOptions.Filter]. Joining fails if an existing group has
+	// another filter. If it is empty, the member uses the group's filter.
+	Filter string
 
 	// Events calls the rebalance hooks below between two events. Close also calls OnRevoked. Hooks may commit.
 
@@ -104,6 +108,9 @@ type GroupConsumer struct {
 
 	// Nil unless BeforeDelivery was called.
 	beforeDelivery DeliveryHook
+	filterFailures filterFailureReporter
+	// Whether a node has accepted options.Filter.
+	isFilterChecked atomic.Bool
 
 	// Lock that serialises commits, so that an older commit cannot overwrite a newer one.
 	committing chan struct{}
@@ -288,7 +295,8 @@ func (g *GroupConsumer) next(interrupt context.CancelFunc) nextStep {
 	}
 	reader := &Consumer{
 		client: g.client, name: g.name, stream: g.stream, partitionFilter: map[uint32]bool{}, stalls: &g.stalls,
-		options: ConsumerOptions{CreditBytes: defaultCreditBytes, Timeout: g.options.Timeout}, beforeDelivery: g.beforeDelivery,
+		options:        ConsumerOptions{CreditBytes: defaultCreditBytes, Timeout: g.options.Timeout, Filter: g.member.filter},
+		beforeDelivery: g.beforeDelivery, filterFailures: &g.filterFailures,
 		onSkipped: func(lane Lane, next uint64) { g.update(func(m *member) { m.onSkipped(lane, next, time.Now()) }) },
 	}
 	reader.progress.pos, reader.assignedStreamPartitions = pos, g.member.streamPartitions

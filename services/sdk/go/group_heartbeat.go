@@ -141,6 +141,12 @@ func (g *GroupConsumer) handleError(node *node, rejection *Error, sentKey string
 func (g *GroupConsumer) sendHeartbeat(ctx context.Context, target *node, next heartbeat) (*meridianv1.HeartbeatResponse, *Error) {
 	ctx, cancel := context.WithTimeoutCause(ctx, next.timeout, errUnresponsive)
 	defer cancel()
+	if g.options.Filter != "" && !g.isFilterChecked.Load() {
+		if err := g.client.checkFilter(ctx, target, g.options.Filter); err != nil {
+			return nil, err
+		}
+		g.isFilterChecked.Store(true)
+	}
 	request := g.request()
 	request.Holds, request.Generation, request.WaitMs = next.holds, next.generation, uint64(next.wait.Milliseconds())
 	request.UncommittedPartitions, request.ReceivedHlc = next.uncommitted, next.receivedHLC
@@ -157,12 +163,17 @@ func (g *GroupConsumer) request() *meridianv1.HeartbeatRequest {
 	return &meridianv1.HeartbeatRequest{
 		Stream: g.stream, Group: g.group, Member: g.id, Instance: g.options.Instance, Host: g.host,
 		SessionTimeoutMs: uint64(g.options.SessionTimeout.Milliseconds()), Start: g.start, Scope: meridianv1.GroupScope(g.options.Scope),
+		Filter: g.options.Filter, AppliesFilter: true,
 	}
 }
 
 // leave drops all partitions and sends the final heartbeat. A static member only renews its session, which gives the restarted process the
 // full timeout to rejoin.
 func (g *GroupConsumer) leave(ctx context.Context) error {
+	if g.options.Filter != "" && !g.isFilterChecked.Load() {
+		// The member never joined, and this heartbeat could create the group without its filter.
+		return nil
+	}
 	ctx, cancel := context.WithTimeout(ctx, g.options.SessionTimeout)
 	defer cancel()
 	request := g.request()

@@ -31,6 +31,8 @@ type member struct {
 	stream uint64
 	// The stream's partition count that the last assignment was made for.
 	streamPartitions uint32
+	// The group's filter, according to the last assignment.
+	filter string
 	// Partitions that are equal modulo this number may share keys. At least 1 after the first assignment.
 	unitCount uint32
 	// Generation of the last response. An expired member sends it too, and is fenced if another process now has its instance ID.
@@ -246,6 +248,10 @@ func (m *member) applyAssignment(response *meridianv1.HeartbeatResponse, pos *po
 	if m.streamPartitions != response.GetStreamPartitions() {
 		// After a partition increase, the old subscription gets no more events.
 		m.streamPartitions = response.GetStreamPartitions()
+		m.readVersion++
+	}
+	if m.filter != response.GetFilter() {
+		m.filter = response.GetFilter()
 		m.readVersion++
 	}
 	m.held, m.stream = held, response.GetStreamId()
@@ -474,6 +480,10 @@ func (m *member) markProcessed(partition *heldPartition, event *ConsumedEvent) b
 	}
 	lane := partition.lanes[event.Lane.Origin]
 	lane.done = max(lane.done, event.Offset+1)
+	if lane.done >= m.received[partition.number][event.Lane.Origin] {
+		// Only skipped offsets follow, such as those of events that the filter omitted.
+		lane.done = max(lane.done, lane.delivered)
+	}
 	return true
 }
 

@@ -84,6 +84,9 @@ type Publisher struct {
 	mu       sync.Mutex
 	streamID uint64
 	lanes    []*lane
+	backlog  backlog
+	// Whether a PublishOnce call is in flight.
+	isCalling bool
 	// Whether the stream had a home when the publisher was created, or has been recreated since.
 	mayHaveHome bool
 	// Time of the first rejection for unavailability since the last acknowledgement or attempt to fail over.
@@ -167,6 +170,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 		streamID:            row.GetStream().GetId(),
 		keyPartitions:       partitions,
 		attempts:            map[uint64]attempt{},
+		backlog:             backlog{callEvents: maxCallEvents},
 	}
 	p.addPartitions(partitions)
 	p.ctx, p.stop = context.WithCancel(c.ctx)
@@ -179,6 +183,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 // returns.
 func (p *Publisher) Send(ctx context.Context, event Event) (Delivery, error) {
 	event.Headers = p.client.withTraceHeaders(ctx, event.Headers)
+	event.setDeliveryHeader()
 	if err := event.check(p.eventLimit); err != nil {
 		return Delivery{}, &PublishError{Err: err}
 	}
@@ -216,7 +221,9 @@ func (p *Publisher) Unacknowledged() int64 {
 }
 
 // costOf returns the bytes charged for an event. It is capped, so that a large event never waits for more memory than the limit.
-func costOf(event *Event) int64 { return int64(min(event.bytes()+eventOverhead, minMemoryBytes)) }
+func costOf(event *Event) int64 {
+	return int64(min(event.bytes()+len(event.IdempotencyKey)+eventOverhead, minMemoryBytes))
+}
 
 // wakeSender wakes the sender goroutine without blocking.
 func (p *Publisher) wakeSender() {
@@ -226,11 +233,25 @@ func (p *Publisher) wakeSender() {
 	}
 }
 
-// push assigns an event to a partition and queues it. The order of calls is the order within the partition.
-func (p *Publisher) push(now time.Time, event *Event, cost int64) (Delivery, bool, error) {
+// push queues an event, and reports whether the sender must be woken. The order of calls is the order within a partition.
+func (p *Publisher) push(now time.Time, event *Event, cost int64) (delivery Delivery, isNew bool, err error) {
 	if p.failed != nil {
 		return Delivery{}, false, p.failed
 	}
+	if isFirst := len(p.backlog.events) == 0; event.IdempotencyKey != "" || !isFirst {
+		delivery, isNew = p.backlog.push(event, cost), isFirst
+	} else if delivery, isNew, err = p.route(now, event, cost); err != nil {
+		return Delivery{}, false, err
+	}
+	if p.pending == 0 {
+		p.progress = now
+	}
+	p.pending++
+	return delivery, isNew, nil
+}
+
+// route assigns an event without an idempotency key to a partition, and adds it to a batch.
+func (p *Publisher) route(now time.Time, event *Event, cost int64) (Delivery, bool, error) {
 	index := p.sticky
 	switch {
 	case event.Partition != nil:
@@ -254,10 +275,6 @@ func (p *Publisher) push(now time.Time, event *Event, cost int64) (Delivery, boo
 		lane.session = nil
 	}
 	delivery, isNew := lane.push(event, event.Partition != nil, cost, p.options.BatchBytes)
-	if p.pending == 0 {
-		p.progress = now
-	}
-	p.pending++
 	return delivery, isNew, nil
 }
 
@@ -313,6 +330,9 @@ func (p *Publisher) nextWakeup(now time.Time) time.Time {
 	at := now.Add(time.Minute)
 	if p.pending > 0 {
 		at = p.progress.Add(p.options.ProgressTimeout)
+	}
+	if resumeAt := p.backlog.resumeAt; resumeAt.After(now) && resumeAt.Before(at) {
+		at = resumeAt
 	}
 	for _, lane := range p.lanes {
 		if lane.isPaused && lane.inFlight == 0 && lane.hasWork() && lane.resumeAt.After(now) && lane.resumeAt.Before(at) {
@@ -380,14 +400,30 @@ func (p *Publisher) onPublished(now time.Time, partition int, batch *batch, publ
 			batch.count, partition, published.GetEvents(), first.GetLane().GetPartition()))
 		return
 	}
-	p.progress, p.lastErr, p.retryableErrors, p.notFoundSince, p.unavailableSince = now, nil, 0, time.Time{}, time.Time{}
-	batch.receipt.ack = Ack{
-		Lane: laneOf(first.GetLane()), Offset: first.GetOffset(), HLC: first.GetHlc(), Regions: first.GetRegions(),
-		MissingRegions: first.GetMissingRegions(), Duplicate: published.GetDuplicate(),
-	}
+	p.recordAck(now)
+	batch.receipt.ack = ackOf(first, published.GetDuplicate())
 	p.lanes[partition].done(batch)
 	p.settle(batch, nil)
 	p.failRejected(now, partition)
+}
+
+func (p *Publisher) recordAck(now time.Time) {
+	p.progress, p.lastErr, p.retryableErrors, p.notFoundSince, p.unavailableSince = now, nil, 0, time.Time{}, time.Time{}
+}
+
+func (p *Publisher) recordRetryable(now time.Time, err *Error) {
+	if p.unavailableSince.IsZero() && err.Reason != ReasonQuotaExceeded {
+		p.unavailableSince = now
+	}
+	p.retryableErrors++
+}
+
+// awaitsRecreation records that the stream was not found, and reports whether to keep waiting for it.
+func (p *Publisher) awaitsRecreation(now time.Time) bool {
+	if p.notFoundSince.IsZero() {
+		p.notFoundSince = now
+	}
+	return now.Sub(p.notFoundSince) < publisherRecreateTimeout
 }
 
 func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *Error) {
@@ -396,13 +432,12 @@ func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *
 	case err.Reason == ReasonStreamRecreated:
 		// This attempt stored nothing, so it does not count.
 		batch.tries--
-		p.onRecreated(now, lane, err)
+		if isLagging := p.onRecreated(now, err); isLagging && !lane.isLeaving {
+			p.scheduleRetry(now, lane, err)
+		}
 	case err.Reason == ReasonStreamNotFound:
 		batch.tries--
-		if p.notFoundSince.IsZero() {
-			p.notFoundSince = now
-		}
-		if now.Sub(p.notFoundSince) < publisherRecreateTimeout {
+		if p.awaitsRecreation(now) {
 			p.scheduleRetry(now, lane, err)
 			return
 		}
@@ -412,10 +447,7 @@ func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *
 	case err.excludesRegion():
 		p.onExcluded(now, batch, err)
 	case err.isRetryable():
-		if p.unavailableSince.IsZero() && err.Reason != ReasonQuotaExceeded {
-			p.unavailableSince = now
-		}
-		p.retryableErrors++
+		p.recordRetryable(now, err)
 		lane.sequenceErrors = 0
 		p.scheduleRetry(now, lane, err)
 	case isSequenceError(err.Reason):
@@ -428,6 +460,9 @@ func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *
 			lane.markForRepartition(batch)
 		}
 	default:
+		if batch.hasDeliveryTimes && err.Reason == ReasonBadBatch && err.invalidEvent(int(batch.count)) < 0 {
+			err.Message += " (the batch has delivery times, which nodes before release 0.4.0 refuse: upgrade them)"
+		}
 		batch.rejection = rejectionError(batch.tries, err)
 		p.failRejected(now, partition)
 	}
@@ -496,6 +531,7 @@ func (p *Publisher) failPending(now time.Time, err error) {
 			p.settle(batch, &PublishError{MayBeStored: batch.tries > 0, Err: err})
 		}
 	}
+	p.failBacklog(err, false)
 	p.repartition(now)
 }
 

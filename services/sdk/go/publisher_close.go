@@ -95,6 +95,9 @@ func (p *Publisher) pendingReceipts() []*receipt {
 			}
 		}
 	}
+	for _, event := range p.backlog.events {
+		receipts = append(receipts, event.batch.receipt)
+	}
 	return receipts
 }
 

@@ -5,8 +5,6 @@ package meridian
 import (
 	"slices"
 	"time"
-
-	"google.golang.org/grpc/codes"
 )
 
 const (
@@ -35,6 +33,8 @@ type batch struct {
 	// hasKeyedEvents is true if any event was partitioned by key. pinned holds the indexes of keyed events with an explicit partition.
 	hasKeyedEvents bool
 	pinned         map[int32]bool
+	// Whether any event has the header of a delivery time.
+	hasDeliveryTimes bool
 
 	sequence int32
 	encoded  []byte
@@ -102,6 +102,7 @@ func (l *lane) push(event *Event, isPinned bool, cost int64, limit int) (Deliver
 			open.hasKeyedEvents = true
 		}
 	}
+	open.hasDeliveryTimes = open.hasDeliveryTimes || slices.ContainsFunc(event.Headers, isDeliveryTime)
 	delivery := Delivery{receipt: open.receipt, index: open.count}
 	open.add(event)
 	open.cost += cost
@@ -313,6 +314,5 @@ func isSequenceError(reason string) bool {
 // rejectionError returns the error for a batch that was rejected on attempt number tries. The batch may be stored only if there was an
 // earlier attempt or the error is ambiguous.
 func rejectionError(tries int, err *Error) *PublishError {
-	isAmbiguous := err.Reason == ReasonInternal || err.Reason == ReasonDamaged || err.Code == codes.Unknown
-	return &PublishError{MayBeStored: tries > 1 || isAmbiguous, Err: err}
+	return &PublishError{MayBeStored: tries > 1 || err.isAmbiguous(), Err: err}
 }

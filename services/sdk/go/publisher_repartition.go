@@ -45,8 +45,9 @@ func (p *Publisher) onPartitions(now time.Time, count uint32) {
 	p.repartition(now)
 }
 
-// onRecreated switches to the new stream that now has the publisher's stream name.
-func (p *Publisher) onRecreated(now time.Time, lane *lane, err *Error) {
+// onRecreated switches to the new stream that now has the publisher's stream name. It returns true if the node is lagging instead, and does
+// not know the stream that the publisher uses.
+func (p *Publisher) onRecreated(now time.Time, err *Error) bool {
 	id, _ := strconv.ParseUint(err.Details["stream_id"], 10, 64)
 	partitions, _ := strconv.ParseUint(err.Details["partitions"], 10, 32)
 	switch {
@@ -55,10 +56,10 @@ func (p *Publisher) onRecreated(now time.Time, lane *lane, err *Error) {
 	case id > p.streamID:
 		p.streamID, p.mayHaveHome = id, true
 		p.startSwitch(&logSwitch{partitions: uint32(partitions), cause: err})
-	case !lane.isLeaving:
-		// The node is lagging and does not know the new stream yet.
-		p.scheduleRetry(now, lane, err)
+	default:
+		return true
 	}
+	return false
 }
 
 func (p *Publisher) startSwitch(to *logSwitch) {
@@ -87,6 +88,10 @@ func (p *Publisher) repartition(now time.Time) {
 		p.keyPartitions = pendingSwitch.partitions
 		for _, lane := range p.lanes {
 			p.failInDoubt(lane.leave(pendingSwitch.republish), pendingSwitch.cause)
+		}
+		if !pendingSwitch.republish {
+			// The new log does not know the idempotency keys of the old one.
+			p.failBacklog(pendingSwitch.cause, true)
 		}
 	}
 	taken := make([][]*batch, len(p.lanes))

@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -143,8 +144,23 @@ func (p *Publisher) sendTo(node *node) (bool, error) {
 		}
 		return false, err
 	}
-	hasResponse, recvErr := false, make(chan error, 1)
+	var hasResponse atomic.Bool
+	recordResponse := func() {
+		if !hasResponse.Swap(true) {
+			p.client.recordSuccess(node)
+		}
+	}
+	// The stream also stays open during PublishOnce calls, and interrupts them when the node ends it.
+	call := func(request *meridianv1.PublishOnceRequest) error {
+		if err := p.publishOnce(ctx, connection, request); err != nil {
+			return err
+		}
+		recordResponse()
+		return nil
+	}
+	recvErr := make(chan error, 1)
 	go func() {
+		defer abort(nil)
 		for {
 			response, err := stream.Recv()
 			if err != nil {
@@ -154,17 +170,14 @@ func (p *Publisher) sendTo(node *node) (bool, error) {
 				recvErr <- errorOf(err, stream.Trailer())
 				return
 			}
-			if !hasResponse {
-				hasResponse = true
-				p.client.recordSuccess(node)
-			}
+			recordResponse()
 			p.mu.Lock()
 			p.onResponse(time.Now(), response)
 			p.mu.Unlock()
 			p.wakeSender()
 		}
 	}()
-	err = p.send(ctx, stream, recvErr)
+	err = p.send(ctx, stream, call)
 	cause := context.Cause(ctx)
 	abort(nil)
 	if err == nil {
@@ -176,24 +189,24 @@ func (p *Publisher) sendTo(node *node) (bool, error) {
 	if errors.Is(cause, errUnresponsive) {
 		err = errUnresponsive
 	}
-	return hasResponse, err
+	return hasResponse.Load(), err
 }
 
 // lastActivity returns the time of the node's last response, or the current time if no request is in flight.
 func (p *Publisher) lastActivity() time.Time {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if len(p.attempts) == 0 {
+	if len(p.attempts) == 0 && !p.isCalling {
 		return time.Now()
 	}
 	return p.lastResponseAt
 }
 
-// send sends batches as they become ready. It returns nil if the receiving goroutine has failed, and leaves that error in recvErr.
-func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan error) error {
+// send sends batches and makes PublishOnce calls as they become ready. It returns nil once the stream has ended.
+func (p *Publisher) send(ctx context.Context, stream publishStream, call func(*meridianv1.PublishOnceRequest) error) error {
 	var scratch bytes.Buffer
 	for {
-		if len(recvErr) > 0 || ctx.Err() != nil {
+		if ctx.Err() != nil {
 			return nil
 		}
 		now := time.Now()
@@ -207,9 +220,10 @@ func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan
 			p.mu.Unlock()
 			return err
 		}
+		p.releaseBacklog(now)
 		if p.needsSession() {
 			p.mu.Unlock()
-			if err := p.fetchSession(ctx); err != nil {
+			if err := p.fetchSession(ctx); err != nil && ctx.Err() == nil {
 				return err
 			}
 			continue
@@ -218,6 +232,13 @@ func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan
 			last := asRetryable(p.lastErr)
 			p.mu.Unlock()
 			return last
+		}
+		if request := p.nextCall(now); request != nil {
+			p.mu.Unlock()
+			if err := call(request); err != nil && ctx.Err() == nil {
+				return err
+			}
+			continue
 		}
 		request, batch, producer := p.nextRequest(now)
 		nextWakeup := p.nextWakeup(now)
@@ -228,8 +249,6 @@ func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan
 			case <-p.wakeup:
 			case <-timer.C:
 			case <-ctx.Done():
-			case err := <-recvErr:
-				recvErr <- err
 			}
 			timer.Stop()
 			continue
@@ -243,6 +262,9 @@ func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan
 			p.mu.Lock()
 			batch.encoded, batch.data = encoded, nil
 			p.mu.Unlock()
+		}
+		if batch.hasDeliveryTimes {
+			request.Batch, request.BatchWithDeliveryTimes = nil, request.Batch
 		}
 		// If Send fails, Recv returns the error.
 		if stream.Send(request) != nil {

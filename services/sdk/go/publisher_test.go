@@ -50,6 +50,9 @@ type fakeNode struct {
 	isCutOff bool
 	// If set, the node rejects each batch for which this returns an error.
 	script func(*meridianv1.PublishBatchesRequest) *meridianv1.Error
+	// The PublishOnce calls that the node has received. An old node does not implement them.
+	calls []*meridianv1.PublishOnceRequest
+	isOld bool
 }
 
 // invalidValue violates the contract of a fakeNode's stream.

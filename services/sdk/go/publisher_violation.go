@@ -1,4 +1,4 @@
-// Removes an event that violates the stream's contract from its batch, so that the other events are still published.
+// Removes an event that violates the stream's contract or has an invalid delivery time from its batch, so that the others are still published.
 
 package meridian
 
@@ -15,15 +15,25 @@ const (
 	maxConsecutiveViolations = 100
 )
 
+// invalidEvent returns the index of the event for which a request with count events was rejected, or -1. The error may be nil.
+func (e *Error) invalidEvent(count int) int {
+	if e == nil || e.Reason != ReasonBadBatch {
+		return -1
+	}
+	index, err := strconv.Atoi(e.Details[eventIndexDetail])
+	if err != nil || index < 0 || index >= count {
+		return -1
+	}
+	return index
+}
+
 // failViolation fails the event for which the partition's oldest batch was rejected, and queues all other events for a new session. It
 // returns false, and changes nothing, if the rejection names no event or the batch may have been stored by an earlier attempt.
 func (p *Publisher) failViolation(now time.Time, partition *lane) bool {
 	rejected := partition.window[0]
 	rejection := rejected.rejection
-	cause := errorOf(rejection.Err, nil)
-	invalid, err := strconv.Atoi(cause.Details[eventIndexDetail])
-	if cause.Reason != ReasonBadBatch || err != nil || invalid < 0 || invalid >= int(rejected.count) ||
-		rejection.MayBeStored || partition.violations >= maxConsecutiveViolations {
+	invalid := errorOf(rejection.Err, nil).invalidEvent(int(rejected.count))
+	if invalid < 0 || rejection.MayBeStored || partition.violations >= maxConsecutiveViolations {
 		return false
 	}
 	reader, err := rejected.reader()

@@ -2,12 +2,11 @@
 // needs no changes.
 //
 // The cluster supports publishers, consumers, groups, queues and typed events, and works inside testing/synctest. Queues retry without a
-// delay, and leases never expire. There are no regions, permissions, retention, contracts or latest-by-key reads. Unsupported calls fail
-// with the gRPC code Unimplemented.
+// delay, and leases never expire. There are no regions, permissions, retention, contracts or latest-by-key reads. Idempotency keys never
+// expire, and filters need [Cluster.DefineFilter]. Unsupported calls fail with the gRPC code Unimplemented.
 package meridiantest
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"maps"
@@ -22,7 +21,6 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	meridian "meridian.internal/meridian.git/services/sdk/go"
-	"meridian.internal/meridian.git/services/sdk/go/internal/wire"
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
@@ -41,7 +39,7 @@ type Cluster struct {
 // NewCluster starts a cluster with streams, given as names and partition counts. The cluster and its clients stop when the test ends.
 func NewCluster(t testing.TB, streams map[string]uint32) *Cluster {
 	t.Helper()
-	n := &node{streams: map[string]*stream{}, changed: make(chan struct{})}
+	n := &node{streams: map[string]*stream{}, filters: map[string]filter{}, changed: make(chan struct{})}
 	for _, name := range slices.Sorted(maps.Keys(streams)) {
 		if _, err := n.createStream(name, &meridianv1.StreamSettings{Partitions: streams[name]}); err != nil {
 			t.Fatal(err)
@@ -86,15 +84,7 @@ func (c *Cluster) Events(stream string) []meridian.ConsumedEvent {
 	}
 	var events []meridian.ConsumedEvent
 	for _, stored := range s.eventsFrom(nil) {
-		event := meridian.ConsumedEvent{
-			Lane:   meridian.Lane{Stream: s.id, Partition: stored.partition, Origin: meridian.Origin{Region: wire.Region}},
-			Offset: stored.GetOffset(), HLC: stored.hlc, Time: time.UnixMilli(int64(stored.GetTimestampMs())),
-			Key: bytes.Clone(stored.GetKey()), Value: bytes.Clone(stored.GetValue()),
-		}
-		for _, header := range stored.GetHeaders() {
-			event.Headers = append(event.Headers, meridian.Header{Key: header.GetKey(), Value: bytes.Clone(header.GetValue())})
-		}
-		events = append(events, event)
+		events = append(events, s.consumed(stored))
 	}
 	return events
 }
@@ -134,6 +124,7 @@ type node struct {
 	changed        chan struct{}
 	streams        map[string]*stream
 	schemas        []*meridianv1.SchemaVersion
+	filters        map[string]filter
 	publishFailure string
 	// The last ID of a stream, producer or lease, and the last hybrid logical clock value.
 	lastID, lastHLC uint64

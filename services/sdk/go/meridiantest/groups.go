@@ -23,6 +23,8 @@ type group struct {
 	name   string
 	// The committed position of a group. In a queue, the position after the events that have become jobs.
 	next offsets
+	// Empty if the group receives all events.
+	filter string
 	// Nil for a consumer group.
 	queue *queue
 	// In the order in which they joined.
@@ -79,9 +81,15 @@ func (n *node) openGroup(stream *meridianv1.StreamRef, name string, from *meridi
 }
 
 func (n *node) Heartbeat(ctx context.Context, request *meridianv1.HeartbeatRequest) (*meridianv1.HeartbeatResponse, error) {
+	existing, _ := n.group(request.GetStream(), request.GetGroup())
 	g, err := n.openGroup(request.GetStream(), request.GetGroup(), request.GetStart(), false)
 	if err != nil {
 		return nil, err
+	}
+	if filter := request.GetFilter(); existing == nil {
+		g.filter = filter
+	} else if filter != "" && filter != g.filter {
+		return nil, rejection(meridian.ReasonInvalidArgument, codes.InvalidArgument, "group %s has the filter %q, not %q", g.name, g.filter, filter)
 	}
 	generation := g.generation
 	caller, err := g.onHeartbeat(request, n.nextHLC())
@@ -94,7 +102,7 @@ func (n *node) Heartbeat(ctx context.Context, request *meridianv1.HeartbeatReque
 	n.longPoll(ctx, request.GetWaitMs(), func() bool { return g.generation != request.GetGeneration() })
 	response := &meridianv1.HeartbeatResponse{
 		StreamId: g.stream.id, Generation: g.generation, Cursor: wire.EncodeCursor(g.stream.id, g.next),
-		StreamPartitions: uint32(len(g.assignments)), AssignmentUnits: uint32(len(g.assignments)),
+		StreamPartitions: uint32(len(g.assignments)), AssignmentUnits: uint32(len(g.assignments)), Filter: g.filter,
 	}
 	for partition, assigned := range g.assignments {
 		if assigned.owner == caller {
@@ -199,12 +207,18 @@ func (n *node) GetGroup(_ context.Context, request *meridianv1.GetGroupRequest) 
 		return nil, err
 	}
 	described := &meridianv1.Group{
-		Stream: request.GetStream(), Group: g.name, Scope: meridianv1.GroupScope_GROUP_SCOPE_REGION, ActiveRegion: regionName,
+		Stream: request.GetStream(), Group: g.name, Scope: meridianv1.GroupScope_GROUP_SCOPE_REGION, ActiveRegion: regionName, Filter: g.filter,
 		Lag: &meridianv1.GroupLag{Events: uint64(len(g.stream.eventsFrom(g.next)))},
 	}
 	if g.queue != nil {
 		described.Queue = g.queue.settings
-		described.Lag.Events += uint64(len(g.queue.jobs))
+		n.addJobs(g)
+		described.Lag.Events = 0
+		for _, job := range g.queue.jobs {
+			if job.isDue() {
+				described.Lag.Events++
+			}
+		}
 	}
 	return &meridianv1.GetGroupResponse{Group: described}, nil
 }

@@ -7,8 +7,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"math"
 	"slices"
+	"strconv"
 	"strings"
+	"time"
 
 	"google.golang.org/grpc/codes"
 
@@ -17,7 +20,10 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-const deadLetterHeaderPrefix = "meridian-dead-"
+const (
+	deadLetterHeaderPrefix = "meridian-dead-"
+	deliverAtHeader        = "meridian-deliver-at"
+)
 
 type queue struct {
 	settings *meridianv1.QueueSettings
@@ -28,7 +34,8 @@ type queue struct {
 
 type job struct {
 	*event
-	tries uint32
+	tries     uint32
+	deliverAt time.Time
 	// Nil unless a worker has the event.
 	lease []byte
 }
@@ -53,8 +60,11 @@ func (n *node) PutQueue(_ context.Context, request *meridianv1.PutQueueRequest) 
 		return nil, err
 	}
 	g.queue.settings = resolveSettings(g, request.GetSettings())
+	if request.Filter != nil {
+		g.filter = request.GetFilter()
+	}
 	n.notify()
-	return &meridianv1.PutQueueResponse{Settings: g.queue.settings, Existed: existing != nil}, nil
+	return &meridianv1.PutQueueResponse{Settings: g.queue.settings, Filter: g.filter, Existed: existing != nil}, nil
 }
 
 func (n *node) Receive(ctx context.Context, request *meridianv1.ReceiveRequest) (*meridianv1.ReceiveResponse, error) {
@@ -63,8 +73,16 @@ func (n *node) Receive(ctx context.Context, request *meridianv1.ReceiveRequest) 
 		return nil, err
 	}
 	var available []*job
+	wakeup := time.AfterFunc(math.MaxInt64, func() {
+		n.mu.Lock()
+		defer n.mu.Unlock()
+		n.notify()
+	})
+	defer wakeup.Stop()
 	n.longPoll(ctx, request.GetWaitMs(), func() bool {
-		available = g.availableJobs(max(int(request.GetMaxEvents()), 1))
+		n.addJobs(g)
+		wakeup.Reset(g.queue.untilNextDue())
+		available = g.queue.availableJobs(max(int(request.GetMaxEvents()), 1))
 		return len(available) > 0
 	})
 	if ctx.Err() != nil {
@@ -81,17 +99,53 @@ func (n *node) Receive(ctx context.Context, request *meridianv1.ReceiveRequest) 
 	return response, nil
 }
 
-// availableJobs adds the stream's new events to the queue, and returns the oldest jobs that can be leased.
-func (g *group) availableJobs(limit int) []*job {
-	q := g.queue
+// addJobs adds the stream's new events that match the filter to a queue.
+func (n *node) addJobs(g *group) {
 	for _, event := range g.stream.eventsFrom(g.next) {
-		q.jobs, g.next[event.partition] = append(q.jobs, &job{event: event}), event.GetOffset()+1
+		g.next[event.partition] = event.GetOffset() + 1
+		added := &job{event: event, deliverAt: deliveryTimeOf(event)}
+		if isMatch, err := n.filters[g.filter].matches(g.stream, event); err != nil {
+			n.deadLetter(g, added, err.Error())
+		} else if isMatch {
+			g.queue.jobs = append(g.queue.jobs, added)
+		}
 	}
+}
+
+// deliveryTimeOf returns the zero time unless the event has a valid delivery time.
+func deliveryTimeOf(event *event) (at time.Time) {
+	for _, header := range event.GetHeaders() {
+		if header.GetKey() != deliverAtHeader {
+			continue
+		}
+		at, _ = time.Parse(time.RFC3339, string(header.GetValue()))
+		if milliseconds, err := strconv.ParseInt(string(header.GetValue()), 10, 64); err == nil {
+			at = time.UnixMilli(milliseconds)
+		}
+	}
+	return at
+}
+
+func (j *job) isDue() bool { return !j.deliverAt.After(time.Now()) }
+
+// untilNextDue returns the time until the next delivery time of a job.
+func (q *queue) untilNextDue() time.Duration {
+	wait := time.Duration(math.MaxInt64)
+	for _, job := range q.jobs {
+		if !job.isDue() {
+			wait = min(wait, time.Until(job.deliverAt))
+		}
+	}
+	return wait
+}
+
+// availableJobs returns the oldest jobs that can be leased.
+func (q *queue) availableJobs(limit int) []*job {
 	var available []*job
 	blockedKeys := map[string]bool{}
 	for _, job := range q.jobs {
 		isOrdered := q.settings.GetOrderedByKey() && job.GetKey() != nil
-		if job.lease == nil && len(available) < limit && !(isOrdered && blockedKeys[string(job.GetKey())]) {
+		if job.lease == nil && job.isDue() && len(available) < limit && !(isOrdered && blockedKeys[string(job.GetKey())]) {
 			available = append(available, job)
 		}
 		if isOrdered {

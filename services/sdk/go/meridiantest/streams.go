@@ -3,11 +3,13 @@
 package meridiantest
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"io"
 	"maps"
 	"slices"
+	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -32,6 +34,8 @@ type stream struct {
 	partitions [][]*event
 	earliest   offsets
 	groups     map[string]*group
+	// The first event of each idempotency key.
+	idempotencyKeys map[string]firstEvent
 }
 
 // event is a stored event. It is never modified.
@@ -43,6 +47,10 @@ type event struct {
 
 func (s *stream) lane(partition uint32) *meridianv1.Lane {
 	return &meridianv1.Lane{StreamId: s.id, Partition: partition, Origin: &meridianv1.Origin{Region: wire.Region}}
+}
+
+func (s *stream) position(partition uint32, offset uint64) *meridianv1.Position {
+	return &meridianv1.Position{Lane: s.lane(partition), Offset: offset, Hlc: s.partitions[partition][offset].hlc, Regions: []string{regionName}}
 }
 
 func (s *stream) message() *meridianv1.Stream {
@@ -65,6 +73,19 @@ func (s *stream) eventsFrom(next offsets) []*event {
 	}
 	slices.SortFunc(events, func(a, b *event) int { return cmp.Compare(a.hlc, b.hlc) })
 	return events
+}
+
+// consumed returns a copy of an event, as a consumer receives it.
+func (s *stream) consumed(stored *event) meridian.ConsumedEvent {
+	event := meridian.ConsumedEvent{
+		Lane:   meridian.Lane{Stream: s.id, Partition: stored.partition, Origin: meridian.Origin{Region: wire.Region}},
+		Offset: stored.GetOffset(), HLC: stored.hlc, Time: time.UnixMilli(int64(stored.GetTimestampMs())),
+		Key: bytes.Clone(stored.GetKey()), Value: bytes.Clone(stored.GetValue()),
+	}
+	for _, header := range stored.GetHeaders() {
+		event.Headers = append(event.Headers, meridian.Header{Key: header.GetKey(), Value: bytes.Clone(header.GetValue())})
+	}
+	return event
 }
 
 // start is a SubscribeStart or a GroupStart.
@@ -107,6 +128,7 @@ func (n *node) createStream(name string, settings *meridianv1.StreamSettings) (*
 		return nil, rejection(meridian.ReasonBadPartitionCount, codes.InvalidArgument, "stream %s cannot have %d partitions: use 1 to %d", name, count, maxPartitions)
 	}
 	n.streams[name] = &stream{id: n.nextID(), name: name, settings: settings, partitions: make([][]*event, count), groups: map[string]*group{}}
+	n.streams[name].idempotencyKeys = map[string]firstEvent{}
 	return n.streams[name], nil
 }
 
@@ -169,8 +191,7 @@ func (n *node) publish(request *meridianv1.PublishBatchesRequest) (*meridianv1.P
 	defer n.mu.Unlock()
 	response := &meridianv1.PublishBatchesResponse{RequestId: request.GetRequestId()}
 	if n.publishFailure != "" {
-		failure := &meridianv1.Error{Reason: n.publishFailure, Code: uint32(codes.FailedPrecondition), Message: "FailPublishes rejected the event"}
-		response.Result = &meridianv1.PublishBatchesResponse_Error{Error: failure}
+		response.Result = &meridianv1.PublishBatchesResponse_Error{Error: n.publishError()}
 		return response, nil
 	}
 	s, err := n.stream(request.GetStream())
@@ -181,17 +202,20 @@ func (n *node) publish(request *meridianv1.PublishBatchesRequest) (*meridianv1.P
 	if int(partition) >= len(s.partitions) {
 		return nil, rejection(meridian.ReasonNoSuchPartition, codes.OutOfRange, "stream %s has no partition %d", s.name, partition)
 	}
-	events, err := wire.DecodeBatch(request.GetBatch())
+	events, err := wire.DecodeBatch(slices.Concat(request.GetBatch(), request.GetBatchWithDeliveryTimes()))
 	if err != nil || len(events) == 0 {
 		return nil, rejection(meridian.ReasonBadBatch, codes.InvalidArgument, "the batch is empty or malformed")
 	}
 	for _, event := range events {
 		n.store(s, partition, event)
 	}
-	first := s.partitions[partition][events[0].GetOffset()]
-	position := &meridianv1.Position{Lane: s.lane(partition), Offset: first.GetOffset(), Hlc: first.hlc, Regions: []string{regionName}}
+	position := s.position(partition, events[0].GetOffset())
 	response.Result = &meridianv1.PublishBatchesResponse_Published{Published: &meridianv1.PublishedBatch{First: position, Events: uint32(len(events))}}
 	return response, nil
+}
+
+func (n *node) publishError() *meridianv1.Error {
+	return &meridianv1.Error{Reason: n.publishFailure, Code: uint32(codes.FailedPrecondition), Message: "FailPublishes rejected the event"}
 }
 
 func (n *node) Subscribe(call grpc.BidiStreamingServer[meridianv1.SubscribeRequest, meridianv1.SubscribeResponse]) error {
@@ -199,17 +223,19 @@ func (n *node) Subscribe(call grpc.BidiStreamingServer[meridianv1.SubscribeReque
 	if err != nil {
 		return err
 	}
-	s, next, err := n.startSubscription(request.GetStart())
+	start := cmp.Or(request.GetStart(), request.GetFilteredStart())
+	s, next, err := n.startSubscription(start)
 	if err != nil {
 		return err
 	}
 	started := &meridianv1.SubscribeStarted{StreamId: s.id, Partitions: s.settings.GetPartitions(), Cursor: wire.EncodeCursor(s.id, next)}
+	started.Filtered = start.GetFilter() != ""
 	if err := call.Send(&meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Started{Started: started}}); err != nil {
 		return err
 	}
 	for call.Context().Err() == nil {
 		n.mu.Lock()
-		messages, err := s.read(next, request.GetStart().GetOnlyPartitions())
+		messages, err := s.read(next, start.GetOnlyPartitions(), n.filters[start.GetFilter()])
 		changed := n.changed
 		n.mu.Unlock()
 		if err != nil {
@@ -234,6 +260,9 @@ func (n *node) startSubscription(start *meridianv1.SubscribeStart) (*stream, off
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
+	if err := n.checkFilter(start.GetFilter()); err != nil {
+		return nil, nil, err
+	}
 	s, err := n.stream(start.GetStream())
 	if err != nil {
 		return nil, nil, err
@@ -243,7 +272,7 @@ func (n *node) startSubscription(start *meridianv1.SubscribeStart) (*stream, off
 }
 
 // read advances a position to the end of the given partitions, or of all. It returns the gaps and events on the way, and a mark.
-func (s *stream) read(next offsets, only []uint32) ([]*meridianv1.SubscribeResponse, error) {
+func (s *stream) read(next offsets, only []uint32, filter filter) ([]*meridianv1.SubscribeResponse, error) {
 	isSelected := func(partition uint32) bool { return len(only) == 0 || slices.Contains(only, partition) }
 	var messages []*meridianv1.SubscribeResponse
 	for _, partition := range slices.Sorted(maps.Keys(s.earliest)) {
@@ -257,14 +286,24 @@ func (s *stream) read(next offsets, only []uint32) ([]*meridianv1.SubscribeRespo
 		if !isSelected(event.partition) {
 			continue
 		}
+		offset, lane := event.GetOffset(), s.lane(event.partition)
+		next[event.partition] = offset + 1
+		isMatch, err := filter.matches(s, event)
+		if err != nil {
+			failure := &meridianv1.FilterFailure{Lane: lane, Offsets: []uint64{offset}, Reason: err.Error()}
+			messages = append(messages, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_FilterFailure{FilterFailure: failure}})
+		}
+		if err != nil || !isMatch {
+			skipped := &meridianv1.Skipped{Lane: lane, First: offset, Next: offset + 1}
+			messages = append(messages, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Skipped{Skipped: skipped}})
+			continue
+		}
 		encoded, err := wire.EncodeBatch(event.StoredEvent)
 		if err != nil {
 			return nil, err
 		}
-		offset := event.GetOffset()
-		batch := &meridianv1.Batch{Lane: s.lane(event.partition), BaseOffset: offset, FirstWanted: offset, Events: 1, Hlc: event.hlc, Batch: encoded}
+		batch := &meridianv1.Batch{Lane: lane, BaseOffset: offset, FirstWanted: offset, Events: 1, Hlc: event.hlc, Batch: encoded}
 		messages = append(messages, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Batch{Batch: batch}})
-		next[event.partition] = offset + 1
 	}
 	mark := &meridianv1.Mark{Cursor: wire.EncodeCursor(s.id, next), CaughtUp: true}
 	return append(messages, &meridianv1.SubscribeResponse{Response: &meridianv1.SubscribeResponse_Mark{Mark: mark}}), nil

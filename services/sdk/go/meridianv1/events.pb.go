@@ -69,10 +69,13 @@ func (x SubscribeStart_Format) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use SubscribeStart_Format.Descriptor instead.
 func (SubscribeStart_Format) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{12, 0}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{14, 0}
 }
 
 // A key-value pair attached to an event, like a Kafka record header.
+//
+// The header `meridian-deliver-at` names the time before which work queues do not deliver the event: milliseconds since
+// the Unix epoch in decimal, or an RFC 3339 time.
 type Header struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -366,6 +369,140 @@ func (x *PublishRequest) GetStreamId() uint64 {
 	return 0
 }
 
+// Request message for `PublishOnce`. See `PublishRequest` for the other fields.
+type PublishOnceRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Up to 10,000 events. A key may occur several times.
+	Events        []*IdempotentEvent `protobuf:"bytes,2,rep,name=events,proto3" json:"events,omitempty"`
+	Durability    *Durability        `protobuf:"bytes,3,opt,name=durability,proto3" json:"durability,omitempty"`
+	DeadlineMs    uint64             `protobuf:"varint,4,opt,name=deadline_ms,json=deadlineMs,proto3" json:"deadline_ms,omitempty"`
+	StreamId      uint64             `protobuf:"varint,6,opt,name=stream_id,json=streamId,proto3" json:"stream_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PublishOnceRequest) Reset() {
+	*x = PublishOnceRequest{}
+	mi := &file_meridian_v1_events_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PublishOnceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PublishOnceRequest) ProtoMessage() {}
+
+func (x *PublishOnceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_events_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PublishOnceRequest.ProtoReflect.Descriptor instead.
+func (*PublishOnceRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *PublishOnceRequest) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *PublishOnceRequest) GetEvents() []*IdempotentEvent {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
+func (x *PublishOnceRequest) GetDurability() *Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return nil
+}
+
+func (x *PublishOnceRequest) GetDeadlineMs() uint64 {
+	if x != nil {
+		return x.DeadlineMs
+	}
+	return 0
+}
+
+func (x *PublishOnceRequest) GetStreamId() uint64 {
+	if x != nil {
+		return x.StreamId
+	}
+	return 0
+}
+
+// An event with an idempotency key.
+type IdempotentEvent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Chosen by the application, and unique within the stream. 1 to 256 bytes. Consumers do not receive it.
+	IdempotencyKey string `protobuf:"bytes,1,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// A repeat must have the same key, value, headers and explicit partition. It may differ in its timestamp, and in the
+	// headers `traceparent`, `tracestate`, `ce_time` and `meridian-deliver-at`, which clients compute for each attempt.
+	Event         *Event `protobuf:"bytes,2,opt,name=event,proto3" json:"event,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *IdempotentEvent) Reset() {
+	*x = IdempotentEvent{}
+	mi := &file_meridian_v1_events_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IdempotentEvent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IdempotentEvent) ProtoMessage() {}
+
+func (x *IdempotentEvent) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_events_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IdempotentEvent.ProtoReflect.Descriptor instead.
+func (*IdempotentEvent) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *IdempotentEvent) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *IdempotentEvent) GetEvent() *Event {
+	if x != nil {
+		return x.Event
+	}
+	return nil
+}
+
 // Response message for `Publish`.
 type PublishResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -377,7 +514,7 @@ type PublishResponse struct {
 
 func (x *PublishResponse) Reset() {
 	*x = PublishResponse{}
-	mi := &file_meridian_v1_events_proto_msgTypes[4]
+	mi := &file_meridian_v1_events_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -389,7 +526,7 @@ func (x *PublishResponse) String() string {
 func (*PublishResponse) ProtoMessage() {}
 
 func (x *PublishResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[4]
+	mi := &file_meridian_v1_events_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -402,7 +539,7 @@ func (x *PublishResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishResponse.ProtoReflect.Descriptor instead.
 func (*PublishResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{4}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *PublishResponse) GetResults() []*EventResult {
@@ -419,14 +556,16 @@ type EventResult struct {
 	//
 	//	*EventResult_Position
 	//	*EventResult_Error
-	Result        isEventResult_Result `protobuf_oneof:"result"`
+	Result isEventResult_Result `protobuf_oneof:"result"`
+	// True if `PublishOnce` stored nothing, because the key had been used. `position` is then that of the first event.
+	Duplicate     bool `protobuf:"varint,3,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EventResult) Reset() {
 	*x = EventResult{}
-	mi := &file_meridian_v1_events_proto_msgTypes[5]
+	mi := &file_meridian_v1_events_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -438,7 +577,7 @@ func (x *EventResult) String() string {
 func (*EventResult) ProtoMessage() {}
 
 func (x *EventResult) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[5]
+	mi := &file_meridian_v1_events_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -451,7 +590,7 @@ func (x *EventResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EventResult.ProtoReflect.Descriptor instead.
 func (*EventResult) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *EventResult) GetResult() isEventResult_Result {
@@ -477,6 +616,13 @@ func (x *EventResult) GetError() *Error {
 		}
 	}
 	return nil
+}
+
+func (x *EventResult) GetDuplicate() bool {
+	if x != nil {
+		return x.Duplicate
+	}
+	return false
 }
 
 type isEventResult_Result interface {
@@ -520,14 +666,17 @@ type PublishBatchesRequest struct {
 	// If PARTITIONS_CHANGED has the metadata `abandon_term`, resend that batch and the partition's later unacknowledged
 	// batches with the value, in every further attempt. Each is then either acknowledged as a duplicate, or rejected with
 	// PARTITIONS_CHANGED. Once a batch's rejection has no `abandon_term`, publish its events in a new producer session.
-	AbandonTerm   uint32 `protobuf:"varint,9,opt,name=abandon_term,json=abandonTerm,proto3" json:"abandon_term,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AbandonTerm uint32 `protobuf:"varint,9,opt,name=abandon_term,json=abandonTerm,proto3" json:"abandon_term,omitempty"`
+	// Replaces `batch` if any event has the header `meridian-deliver-at`. Nodes before 0.4.0 then reject the request with
+	// BAD_BATCH, instead of ignoring the delivery times.
+	BatchWithDeliveryTimes []byte `protobuf:"bytes,10,opt,name=batch_with_delivery_times,json=batchWithDeliveryTimes,proto3" json:"batch_with_delivery_times,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *PublishBatchesRequest) Reset() {
 	*x = PublishBatchesRequest{}
-	mi := &file_meridian_v1_events_proto_msgTypes[6]
+	mi := &file_meridian_v1_events_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -539,7 +688,7 @@ func (x *PublishBatchesRequest) String() string {
 func (*PublishBatchesRequest) ProtoMessage() {}
 
 func (x *PublishBatchesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[6]
+	mi := &file_meridian_v1_events_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -552,7 +701,7 @@ func (x *PublishBatchesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishBatchesRequest.ProtoReflect.Descriptor instead.
 func (*PublishBatchesRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PublishBatchesRequest) GetRequestId() uint64 {
@@ -618,6 +767,13 @@ func (x *PublishBatchesRequest) GetAbandonTerm() uint32 {
 	return 0
 }
 
+func (x *PublishBatchesRequest) GetBatchWithDeliveryTimes() []byte {
+	if x != nil {
+		return x.BatchWithDeliveryTimes
+	}
+	return nil
+}
+
 // Response message for `PublishBatches`.
 type PublishBatchesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -636,7 +792,7 @@ type PublishBatchesResponse struct {
 
 func (x *PublishBatchesResponse) Reset() {
 	*x = PublishBatchesResponse{}
-	mi := &file_meridian_v1_events_proto_msgTypes[7]
+	mi := &file_meridian_v1_events_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -648,7 +804,7 @@ func (x *PublishBatchesResponse) String() string {
 func (*PublishBatchesResponse) ProtoMessage() {}
 
 func (x *PublishBatchesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[7]
+	mi := &file_meridian_v1_events_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -661,7 +817,7 @@ func (x *PublishBatchesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishBatchesResponse.ProtoReflect.Descriptor instead.
 func (*PublishBatchesResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *PublishBatchesResponse) GetRequestId() uint64 {
@@ -734,7 +890,7 @@ type PublishedBatch struct {
 
 func (x *PublishedBatch) Reset() {
 	*x = PublishedBatch{}
-	mi := &file_meridian_v1_events_proto_msgTypes[8]
+	mi := &file_meridian_v1_events_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -746,7 +902,7 @@ func (x *PublishedBatch) String() string {
 func (*PublishedBatch) ProtoMessage() {}
 
 func (x *PublishedBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[8]
+	mi := &file_meridian_v1_events_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -759,7 +915,7 @@ func (x *PublishedBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PublishedBatch.ProtoReflect.Descriptor instead.
 func (*PublishedBatch) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PublishedBatch) GetFirst() *Position {
@@ -794,7 +950,7 @@ type InitProducerRequest struct {
 
 func (x *InitProducerRequest) Reset() {
 	*x = InitProducerRequest{}
-	mi := &file_meridian_v1_events_proto_msgTypes[9]
+	mi := &file_meridian_v1_events_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -806,7 +962,7 @@ func (x *InitProducerRequest) String() string {
 func (*InitProducerRequest) ProtoMessage() {}
 
 func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[9]
+	mi := &file_meridian_v1_events_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -819,7 +975,7 @@ func (x *InitProducerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerRequest.ProtoReflect.Descriptor instead.
 func (*InitProducerRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *InitProducerRequest) GetTenant() string {
@@ -840,7 +996,7 @@ type InitProducerResponse struct {
 
 func (x *InitProducerResponse) Reset() {
 	*x = InitProducerResponse{}
-	mi := &file_meridian_v1_events_proto_msgTypes[10]
+	mi := &file_meridian_v1_events_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -852,7 +1008,7 @@ func (x *InitProducerResponse) String() string {
 func (*InitProducerResponse) ProtoMessage() {}
 
 func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[10]
+	mi := &file_meridian_v1_events_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -865,7 +1021,7 @@ func (x *InitProducerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitProducerResponse.ProtoReflect.Descriptor instead.
 func (*InitProducerResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *InitProducerResponse) GetId() int64 {
@@ -889,6 +1045,7 @@ type SubscribeRequest struct {
 	//
 	//	*SubscribeRequest_Start
 	//	*SubscribeRequest_Credit
+	//	*SubscribeRequest_FilteredStart
 	Request       isSubscribeRequest_Request `protobuf_oneof:"request"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -896,7 +1053,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_meridian_v1_events_proto_msgTypes[11]
+	mi := &file_meridian_v1_events_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -908,7 +1065,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[11]
+	mi := &file_meridian_v1_events_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -921,7 +1078,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SubscribeRequest) GetRequest() isSubscribeRequest_Request {
@@ -949,6 +1106,15 @@ func (x *SubscribeRequest) GetCredit() *Credit {
 	return nil
 }
 
+func (x *SubscribeRequest) GetFilteredStart() *SubscribeStart {
+	if x != nil {
+		if x, ok := x.Request.(*SubscribeRequest_FilteredStart); ok {
+			return x.FilteredStart
+		}
+	}
+	return nil
+}
+
 type isSubscribeRequest_Request interface {
 	isSubscribeRequest_Request()
 }
@@ -963,9 +1129,17 @@ type SubscribeRequest_Credit struct {
 	Credit *Credit `protobuf:"bytes,2,opt,name=credit,proto3,oneof"`
 }
 
+type SubscribeRequest_FilteredStart struct {
+	// Replaces `start` if it has a `filter`. Nodes before 0.4.0 then fail the call with INVALID_ARGUMENT, instead of
+	// ignoring the filter.
+	FilteredStart *SubscribeStart `protobuf:"bytes,3,opt,name=filtered_start,json=filteredStart,proto3,oneof"`
+}
+
 func (*SubscribeRequest_Start) isSubscribeRequest_Request() {}
 
 func (*SubscribeRequest_Credit) isSubscribeRequest_Request() {}
+
+func (*SubscribeRequest_FilteredStart) isSubscribeRequest_Request() {}
 
 // The parameters of a subscription.
 type SubscribeStart struct {
@@ -1026,13 +1200,17 @@ type SubscribeStart struct {
 	// When a `latest_by_key` reader reconnects, the value from its last `SubscribeStarted`. It prevents a gap for
 	// tombstones that had expired before the reader first started.
 	InitialPurgeGeneration uint64 `protobuf:"varint,211,opt,name=initial_purge_generation,json=initialPurgeGeneration,proto3" json:"initial_purge_generation,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// Delivers only the events that match this CEL expression, such as `headers.type == "refund" && value.amount > 100`.
+	// Other offsets are reported as `Skipped`. Cursors do not store the filter, so set it again when resuming. Send it in
+	// `SubscribeRequest.filtered_start`; with `Read`, check `SubscribeStarted.filtered`.
+	Filter        string `protobuf:"bytes,15,opt,name=filter,proto3" json:"filter,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeStart) Reset() {
 	*x = SubscribeStart{}
-	mi := &file_meridian_v1_events_proto_msgTypes[12]
+	mi := &file_meridian_v1_events_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1044,7 +1222,7 @@ func (x *SubscribeStart) String() string {
 func (*SubscribeStart) ProtoMessage() {}
 
 func (x *SubscribeStart) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[12]
+	mi := &file_meridian_v1_events_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1057,7 +1235,7 @@ func (x *SubscribeStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeStart.ProtoReflect.Descriptor instead.
 func (*SubscribeStart) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SubscribeStart) GetStream() *StreamRef {
@@ -1187,6 +1365,13 @@ func (x *SubscribeStart) GetInitialPurgeGeneration() uint64 {
 	return 0
 }
 
+func (x *SubscribeStart) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
 type isSubscribeStart_From interface {
 	isSubscribeStart_From()
 }
@@ -1229,7 +1414,7 @@ type Earliest struct {
 
 func (x *Earliest) Reset() {
 	*x = Earliest{}
-	mi := &file_meridian_v1_events_proto_msgTypes[13]
+	mi := &file_meridian_v1_events_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1241,7 +1426,7 @@ func (x *Earliest) String() string {
 func (*Earliest) ProtoMessage() {}
 
 func (x *Earliest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[13]
+	mi := &file_meridian_v1_events_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1254,7 +1439,7 @@ func (x *Earliest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Earliest.ProtoReflect.Descriptor instead.
 func (*Earliest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{15}
 }
 
 // Selects the current end of the stream as the start position.
@@ -1266,7 +1451,7 @@ type Latest struct {
 
 func (x *Latest) Reset() {
 	*x = Latest{}
-	mi := &file_meridian_v1_events_proto_msgTypes[14]
+	mi := &file_meridian_v1_events_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1278,7 +1463,7 @@ func (x *Latest) String() string {
 func (*Latest) ProtoMessage() {}
 
 func (x *Latest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[14]
+	mi := &file_meridian_v1_events_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1291,7 +1476,7 @@ func (x *Latest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Latest.ProtoReflect.Descriptor instead.
 func (*Latest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{16}
 }
 
 // Additional flow-control credit for a subscription. The node may exceed the credit by one batch.
@@ -1305,7 +1490,7 @@ type Credit struct {
 
 func (x *Credit) Reset() {
 	*x = Credit{}
-	mi := &file_meridian_v1_events_proto_msgTypes[15]
+	mi := &file_meridian_v1_events_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1317,7 +1502,7 @@ func (x *Credit) String() string {
 func (*Credit) ProtoMessage() {}
 
 func (x *Credit) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[15]
+	mi := &file_meridian_v1_events_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1330,7 +1515,7 @@ func (x *Credit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Credit.ProtoReflect.Descriptor instead.
 func (*Credit) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Credit) GetBytes() uint64 {
@@ -1351,6 +1536,7 @@ type SubscribeResponse struct {
 	//	*SubscribeResponse_Mark
 	//	*SubscribeResponse_Skipped
 	//	*SubscribeResponse_Events
+	//	*SubscribeResponse_FilterFailure
 	Response      isSubscribeResponse_Response `protobuf_oneof:"response"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1358,7 +1544,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_meridian_v1_events_proto_msgTypes[16]
+	mi := &file_meridian_v1_events_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1370,7 +1556,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[16]
+	mi := &file_meridian_v1_events_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1383,7 +1569,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SubscribeResponse) GetResponse() isSubscribeResponse_Response {
@@ -1447,6 +1633,15 @@ func (x *SubscribeResponse) GetEvents() *Events {
 	return nil
 }
 
+func (x *SubscribeResponse) GetFilterFailure() *FilterFailure {
+	if x != nil {
+		if x, ok := x.Response.(*SubscribeResponse_FilterFailure); ok {
+			return x.FilterFailure
+		}
+	}
+	return nil
+}
+
 type isSubscribeResponse_Response interface {
 	isSubscribeResponse_Response()
 }
@@ -1477,6 +1672,10 @@ type SubscribeResponse_Events struct {
 	Events *Events `protobuf:"bytes,6,opt,name=events,proto3,oneof"`
 }
 
+type SubscribeResponse_FilterFailure struct {
+	FilterFailure *FilterFailure `protobuf:"bytes,7,opt,name=filter_failure,json=filterFailure,proto3,oneof"`
+}
+
 func (*SubscribeResponse_Started) isSubscribeResponse_Response() {}
 
 func (*SubscribeResponse_Batch) isSubscribeResponse_Response() {}
@@ -1489,6 +1688,8 @@ func (*SubscribeResponse_Skipped) isSubscribeResponse_Response() {}
 
 func (*SubscribeResponse_Events) isSubscribeResponse_Response() {}
 
+func (*SubscribeResponse_FilterFailure) isSubscribeResponse_Response() {}
+
 // Confirms that a subscription has started.
 type SubscribeStarted struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -1499,6 +1700,8 @@ type SubscribeStarted struct {
 	Cursor []byte `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// True if the node applies the requested `latest_by_key` filter.
 	LatestByKey bool `protobuf:"varint,4,opt,name=latest_by_key,json=latestByKey,proto3" json:"latest_by_key,omitempty"`
+	// True if the node applies the requested `filter`.
+	Filtered bool `protobuf:"varint,5,opt,name=filtered,proto3" json:"filtered,omitempty"`
 	// True if the request's cursor belongs to the stream from which this one was restored. `cursor` replaces it.
 	CursorTranslated bool `protobuf:"varint,210,opt,name=cursor_translated,json=cursorTranslated,proto3" json:"cursor_translated,omitempty"`
 	// The value for `SubscribeStart.initial_purge_generation`.
@@ -1509,7 +1712,7 @@ type SubscribeStarted struct {
 
 func (x *SubscribeStarted) Reset() {
 	*x = SubscribeStarted{}
-	mi := &file_meridian_v1_events_proto_msgTypes[17]
+	mi := &file_meridian_v1_events_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1521,7 +1724,7 @@ func (x *SubscribeStarted) String() string {
 func (*SubscribeStarted) ProtoMessage() {}
 
 func (x *SubscribeStarted) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[17]
+	mi := &file_meridian_v1_events_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1534,7 +1737,7 @@ func (x *SubscribeStarted) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeStarted.ProtoReflect.Descriptor instead.
 func (*SubscribeStarted) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SubscribeStarted) GetStreamId() uint64 {
@@ -1561,6 +1764,13 @@ func (x *SubscribeStarted) GetCursor() []byte {
 func (x *SubscribeStarted) GetLatestByKey() bool {
 	if x != nil {
 		return x.LatestByKey
+	}
+	return false
+}
+
+func (x *SubscribeStarted) GetFiltered() bool {
+	if x != nil {
+		return x.Filtered
 	}
 	return false
 }
@@ -1602,7 +1812,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_meridian_v1_events_proto_msgTypes[18]
+	mi := &file_meridian_v1_events_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1614,7 +1824,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[18]
+	mi := &file_meridian_v1_events_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1627,7 +1837,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Batch) GetLane() *Lane {
@@ -1696,7 +1906,7 @@ type Events struct {
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_meridian_v1_events_proto_msgTypes[19]
+	mi := &file_meridian_v1_events_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1918,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[19]
+	mi := &file_meridian_v1_events_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1931,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Events) GetLane() *Lane {
@@ -1774,7 +1984,7 @@ type StoredEvent struct {
 
 func (x *StoredEvent) Reset() {
 	*x = StoredEvent{}
-	mi := &file_meridian_v1_events_proto_msgTypes[20]
+	mi := &file_meridian_v1_events_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1786,7 +1996,7 @@ func (x *StoredEvent) String() string {
 func (*StoredEvent) ProtoMessage() {}
 
 func (x *StoredEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[20]
+	mi := &file_meridian_v1_events_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1799,7 +2009,7 @@ func (x *StoredEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredEvent.ProtoReflect.Descriptor instead.
 func (*StoredEvent) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StoredEvent) GetOffset() uint64 {
@@ -1854,7 +2064,7 @@ type Gap struct {
 
 func (x *Gap) Reset() {
 	*x = Gap{}
-	mi := &file_meridian_v1_events_proto_msgTypes[21]
+	mi := &file_meridian_v1_events_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1866,7 +2076,7 @@ func (x *Gap) String() string {
 func (*Gap) ProtoMessage() {}
 
 func (x *Gap) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[21]
+	mi := &file_meridian_v1_events_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1879,7 +2089,7 @@ func (x *Gap) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gap.ProtoReflect.Descriptor instead.
 func (*Gap) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Gap) GetLane() *Lane {
@@ -1910,7 +2120,7 @@ func (x *Gap) GetReason() string {
 	return ""
 }
 
-// A range of offsets that the `not_before_ms` or `latest_by_key` filter omitted, or that has no events to deliver, for
+// A range of offsets that `filter`, `not_before_ms` or `latest_by_key` omitted, or that has no events to deliver, for
 // example after log compaction. Sent only to subscriptions that receive batches.
 type Skipped struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1925,7 +2135,7 @@ type Skipped struct {
 
 func (x *Skipped) Reset() {
 	*x = Skipped{}
-	mi := &file_meridian_v1_events_proto_msgTypes[22]
+	mi := &file_meridian_v1_events_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2147,7 @@ func (x *Skipped) String() string {
 func (*Skipped) ProtoMessage() {}
 
 func (x *Skipped) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[22]
+	mi := &file_meridian_v1_events_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2160,7 @@ func (x *Skipped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Skipped.ProtoReflect.Descriptor instead.
 func (*Skipped) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Skipped) GetLane() *Lane {
@@ -1972,6 +2182,70 @@ func (x *Skipped) GetNext() uint64 {
 		return x.Next
 	}
 	return 0
+}
+
+// Reports events that were not delivered because `filter` could not be evaluated on them. It precedes any message that
+// moves the position past those events, and does not move the position itself.
+type FilterFailure struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Lane  *Lane                  `protobuf:"bytes,1,opt,name=lane,proto3" json:"lane,omitempty"`
+	// Offsets of the events, in ascending order.
+	Offsets []uint64 `protobuf:"varint,2,rep,packed,name=offsets,proto3" json:"offsets,omitempty"`
+	// Why the first event could not be evaluated.
+	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FilterFailure) Reset() {
+	*x = FilterFailure{}
+	mi := &file_meridian_v1_events_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FilterFailure) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FilterFailure) ProtoMessage() {}
+
+func (x *FilterFailure) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_events_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FilterFailure.ProtoReflect.Descriptor instead.
+func (*FilterFailure) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *FilterFailure) GetLane() *Lane {
+	if x != nil {
+		return x.Lane
+	}
+	return nil
+}
+
+func (x *FilterFailure) GetOffsets() []uint64 {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
+func (x *FilterFailure) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
 }
 
 // A progress checkpoint. The node sends one when the subscription has caught up, at least every 25 s while it is idle,
@@ -1996,7 +2270,7 @@ type Mark struct {
 
 func (x *Mark) Reset() {
 	*x = Mark{}
-	mi := &file_meridian_v1_events_proto_msgTypes[23]
+	mi := &file_meridian_v1_events_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2008,7 +2282,7 @@ func (x *Mark) String() string {
 func (*Mark) ProtoMessage() {}
 
 func (x *Mark) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[23]
+	mi := &file_meridian_v1_events_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2021,7 +2295,7 @@ func (x *Mark) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Mark.ProtoReflect.Descriptor instead.
 func (*Mark) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Mark) GetCursor() []byte {
@@ -2062,7 +2336,7 @@ type LatestRequest struct {
 
 func (x *LatestRequest) Reset() {
 	*x = LatestRequest{}
-	mi := &file_meridian_v1_events_proto_msgTypes[24]
+	mi := &file_meridian_v1_events_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2074,7 +2348,7 @@ func (x *LatestRequest) String() string {
 func (*LatestRequest) ProtoMessage() {}
 
 func (x *LatestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[24]
+	mi := &file_meridian_v1_events_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2087,7 +2361,7 @@ func (x *LatestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatestRequest.ProtoReflect.Descriptor instead.
 func (*LatestRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *LatestRequest) GetStream() *StreamRef {
@@ -2120,7 +2394,7 @@ type LatestResponse struct {
 
 func (x *LatestResponse) Reset() {
 	*x = LatestResponse{}
-	mi := &file_meridian_v1_events_proto_msgTypes[25]
+	mi := &file_meridian_v1_events_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2132,7 +2406,7 @@ func (x *LatestResponse) String() string {
 func (*LatestResponse) ProtoMessage() {}
 
 func (x *LatestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[25]
+	mi := &file_meridian_v1_events_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2145,7 +2419,7 @@ func (x *LatestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LatestResponse.ProtoReflect.Descriptor instead.
 func (*LatestResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LatestResponse) GetStreamId() uint64 {
@@ -2199,7 +2473,7 @@ type AwaitDurableRequest struct {
 
 func (x *AwaitDurableRequest) Reset() {
 	*x = AwaitDurableRequest{}
-	mi := &file_meridian_v1_events_proto_msgTypes[26]
+	mi := &file_meridian_v1_events_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2211,7 +2485,7 @@ func (x *AwaitDurableRequest) String() string {
 func (*AwaitDurableRequest) ProtoMessage() {}
 
 func (x *AwaitDurableRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[26]
+	mi := &file_meridian_v1_events_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2224,7 +2498,7 @@ func (x *AwaitDurableRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitDurableRequest.ProtoReflect.Descriptor instead.
 func (*AwaitDurableRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *AwaitDurableRequest) GetStream() *StreamRef {
@@ -2266,7 +2540,7 @@ type AwaitDurableResponse struct {
 
 func (x *AwaitDurableResponse) Reset() {
 	*x = AwaitDurableResponse{}
-	mi := &file_meridian_v1_events_proto_msgTypes[27]
+	mi := &file_meridian_v1_events_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2278,7 +2552,7 @@ func (x *AwaitDurableResponse) String() string {
 func (*AwaitDurableResponse) ProtoMessage() {}
 
 func (x *AwaitDurableResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_events_proto_msgTypes[27]
+	mi := &file_meridian_v1_events_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2291,7 +2565,7 @@ func (x *AwaitDurableResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitDurableResponse.ProtoReflect.Descriptor instead.
 func (*AwaitDurableResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_events_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_events_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AwaitDurableResponse) GetPosition() *Position {
@@ -2335,13 +2609,26 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"deadlineMs\x126\n" +
 	"\bproducer\x18\x05 \x01(\v2\x15.meridian.v1.ProducerH\x00R\bproducer\x88\x01\x01\x12\x1b\n" +
 	"\tstream_id\x18\x06 \x01(\x04R\bstreamIdB\v\n" +
-	"\t_producer\"E\n" +
+	"\t_producer\"\xf1\x01\n" +
+	"\x12PublishOnceRequest\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x124\n" +
+	"\x06events\x18\x02 \x03(\v2\x1c.meridian.v1.IdempotentEventR\x06events\x127\n" +
+	"\n" +
+	"durability\x18\x03 \x01(\v2\x17.meridian.v1.DurabilityR\n" +
+	"durability\x12\x1f\n" +
+	"\vdeadline_ms\x18\x04 \x01(\x04R\n" +
+	"deadlineMs\x12\x1b\n" +
+	"\tstream_id\x18\x06 \x01(\x04R\bstreamId\"d\n" +
+	"\x0fIdempotentEvent\x12'\n" +
+	"\x0fidempotency_key\x18\x01 \x01(\tR\x0eidempotencyKey\x12(\n" +
+	"\x05event\x18\x02 \x01(\v2\x12.meridian.v1.EventR\x05event\"E\n" +
 	"\x0fPublishResponse\x122\n" +
-	"\aresults\x18\x01 \x03(\v2\x18.meridian.v1.EventResultR\aresults\"x\n" +
+	"\aresults\x18\x01 \x03(\v2\x18.meridian.v1.EventResultR\aresults\"\x96\x01\n" +
 	"\vEventResult\x123\n" +
 	"\bposition\x18\x01 \x01(\v2\x15.meridian.v1.PositionH\x00R\bposition\x12*\n" +
-	"\x05error\x18\x02 \x01(\v2\x12.meridian.v1.ErrorH\x00R\x05errorB\b\n" +
-	"\x06result\"\xd4\x02\n" +
+	"\x05error\x18\x02 \x01(\v2\x12.meridian.v1.ErrorH\x00R\x05error\x12\x1c\n" +
+	"\tduplicate\x18\x03 \x01(\bR\tduplicateB\b\n" +
+	"\x06result\"\x8f\x03\n" +
 	"\x15PublishBatchesRequest\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12.\n" +
@@ -2357,7 +2644,9 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"partitions\x18\b \x01(\rR\n" +
 	"partitions\x12\x1b\n" +
 	"\tstream_id\x18\a \x01(\x04R\bstreamId\x12!\n" +
-	"\fabandon_term\x18\t \x01(\rR\vabandonTerm\"\xca\x01\n" +
+	"\fabandon_term\x18\t \x01(\rR\vabandonTerm\x129\n" +
+	"\x19batch_with_delivery_times\x18\n" +
+	" \x01(\fR\x16batchWithDeliveryTimes\"\xca\x01\n" +
 	"\x16PublishBatchesResponse\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\x04R\trequestId\x12;\n" +
@@ -2375,11 +2664,12 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\"<\n" +
 	"\x14InitProducerResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x03R\x02id\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\x05R\x05epoch\"\x81\x01\n" +
+	"\x05epoch\x18\x02 \x01(\x05R\x05epoch\"\xc7\x01\n" +
 	"\x10SubscribeRequest\x123\n" +
 	"\x05start\x18\x01 \x01(\v2\x1b.meridian.v1.SubscribeStartH\x00R\x05start\x12-\n" +
-	"\x06credit\x18\x02 \x01(\v2\x13.meridian.v1.CreditH\x00R\x06creditB\t\n" +
-	"\arequest\"\x96\x06\n" +
+	"\x06credit\x18\x02 \x01(\v2\x13.meridian.v1.CreditH\x00R\x06credit\x12D\n" +
+	"\x0efiltered_start\x18\x03 \x01(\v2\x1b.meridian.v1.SubscribeStartH\x00R\rfilteredStartB\t\n" +
+	"\arequest\"\xae\x06\n" +
 	"\x0eSubscribeStart\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x123\n" +
 	"\bearliest\x18\x02 \x01(\v2\x15.meridian.v1.EarliestH\x00R\bearliest\x12-\n" +
@@ -2397,7 +2687,8 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\x0fonly_partitions\x18\r \x03(\rR\x0eonlyPartitions\x12<\n" +
 	"\x1aassigned_stream_partitions\x18\x0e \x01(\rR\x18assignedStreamPartitions\x12;\n" +
 	"\x19accepts_translated_cursor\x18\xd2\x01 \x01(\bR\x17acceptsTranslatedCursor\x129\n" +
-	"\x18initial_purge_generation\x18\xd3\x01 \x01(\x04R\x16initialPurgeGeneration\"3\n" +
+	"\x18initial_purge_generation\x18\xd3\x01 \x01(\x04R\x16initialPurgeGeneration\x12\x16\n" +
+	"\x06filter\x18\x0f \x01(\tR\x06filter\"3\n" +
 	"\x06Format\x12\x16\n" +
 	"\x12FORMAT_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rFORMAT_EVENTS\x10\x01B\x06\n" +
@@ -2407,23 +2698,25 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\bEarliest\"\b\n" +
 	"\x06Latest\"\x1e\n" +
 	"\x06Credit\x12\x14\n" +
-	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\xb6\x02\n" +
+	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\"\xfb\x02\n" +
 	"\x11SubscribeResponse\x129\n" +
 	"\astarted\x18\x01 \x01(\v2\x1d.meridian.v1.SubscribeStartedH\x00R\astarted\x12*\n" +
 	"\x05batch\x18\x02 \x01(\v2\x12.meridian.v1.BatchH\x00R\x05batch\x12$\n" +
 	"\x03gap\x18\x03 \x01(\v2\x10.meridian.v1.GapH\x00R\x03gap\x12'\n" +
 	"\x04mark\x18\x04 \x01(\v2\x11.meridian.v1.MarkH\x00R\x04mark\x120\n" +
 	"\askipped\x18\x05 \x01(\v2\x14.meridian.v1.SkippedH\x00R\askipped\x12-\n" +
-	"\x06events\x18\x06 \x01(\v2\x13.meridian.v1.EventsH\x00R\x06eventsB\n" +
+	"\x06events\x18\x06 \x01(\v2\x13.meridian.v1.EventsH\x00R\x06events\x12C\n" +
+	"\x0efilter_failure\x18\a \x01(\v2\x1a.meridian.v1.FilterFailureH\x00R\rfilterFailureB\n" +
 	"\n" +
-	"\bresponse\"\xf4\x01\n" +
+	"\bresponse\"\x90\x02\n" +
 	"\x10SubscribeStarted\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x02 \x01(\rR\n" +
 	"partitions\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\fR\x06cursor\x12\"\n" +
-	"\rlatest_by_key\x18\x04 \x01(\bR\vlatestByKey\x12,\n" +
+	"\rlatest_by_key\x18\x04 \x01(\bR\vlatestByKey\x12\x1a\n" +
+	"\bfiltered\x18\x05 \x01(\bR\bfiltered\x12,\n" +
 	"\x11cursor_translated\x18\xd2\x01 \x01(\bR\x10cursorTranslated\x129\n" +
 	"\x18initial_purge_generation\x18\xd3\x01 \x01(\x04R\x16initialPurgeGeneration\"\xff\x01\n" +
 	"\x05Batch\x12%\n" +
@@ -2459,7 +2752,11 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\aSkipped\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x14\n" +
 	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x12\n" +
-	"\x04next\x18\x03 \x01(\x04R\x04next\"\x90\x01\n" +
+	"\x04next\x18\x03 \x01(\x04R\x04next\"h\n" +
+	"\rFilterFailure\x12%\n" +
+	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x18\n" +
+	"\aoffsets\x18\x02 \x03(\x04R\aoffsets\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"\x90\x01\n" +
 	"\x04Mark\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\fR\x06cursor\x12\x1b\n" +
 	"\tcaught_up\x18\x02 \x01(\bR\bcaughtUp\x129\n" +
@@ -2482,9 +2779,10 @@ const file_meridian_v1_events_proto_rawDesc = "" +
 	"\vdeadline_ms\x18\x04 \x01(\x04R\n" +
 	"deadlineMs\"I\n" +
 	"\x14AwaitDurableResponse\x121\n" +
-	"\bposition\x18\x01 \x01(\v2\x15.meridian.v1.PositionR\bposition2\xc9\x05\n" +
+	"\bposition\x18\x01 \x01(\v2\x15.meridian.v1.PositionR\bposition2\xae\x06\n" +
 	"\fEventService\x12[\n" +
-	"\aPublish\x12\x1b.meridian.v1.PublishRequest\x1a\x1c.meridian.v1.PublishResponse\"\x15ڑ$\x11\x12\apublish\x1a\x06stream\x12t\n" +
+	"\aPublish\x12\x1b.meridian.v1.PublishRequest\x1a\x1c.meridian.v1.PublishResponse\"\x15ڑ$\x11\x12\apublish\x1a\x06stream\x12c\n" +
+	"\vPublishOnce\x12\x1f.meridian.v1.PublishOnceRequest\x1a\x1c.meridian.v1.PublishResponse\"\x15ڑ$\x11\x12\apublish\x1a\x06stream\x12t\n" +
 	"\x0ePublishBatches\x12\".meridian.v1.PublishBatchesRequest\x1a#.meridian.v1.PublishBatchesResponse\"\x15ڑ$\x11\x12\apublish\x1a\x06stream(\x010\x01\x12[\n" +
 	"\fInitProducer\x12 .meridian.v1.InitProducerRequest\x1a!.meridian.v1.InitProducerResponse\"\x06ڑ$\x02\b\x01\x12e\n" +
 	"\tSubscribe\x12\x1d.meridian.v1.SubscribeRequest\x1a\x1e.meridian.v1.SubscribeResponse\"\x15ڑ$\x11\x12\aconsume\x1a\x06stream(\x010\x01\x12\\\n" +
@@ -2506,103 +2804,115 @@ func file_meridian_v1_events_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_events_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_meridian_v1_events_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_meridian_v1_events_proto_goTypes = []any{
 	(SubscribeStart_Format)(0),     // 0: meridian.v1.SubscribeStart.Format
 	(*Header)(nil),                 // 1: meridian.v1.Header
 	(*Event)(nil),                  // 2: meridian.v1.Event
 	(*Producer)(nil),               // 3: meridian.v1.Producer
 	(*PublishRequest)(nil),         // 4: meridian.v1.PublishRequest
-	(*PublishResponse)(nil),        // 5: meridian.v1.PublishResponse
-	(*EventResult)(nil),            // 6: meridian.v1.EventResult
-	(*PublishBatchesRequest)(nil),  // 7: meridian.v1.PublishBatchesRequest
-	(*PublishBatchesResponse)(nil), // 8: meridian.v1.PublishBatchesResponse
-	(*PublishedBatch)(nil),         // 9: meridian.v1.PublishedBatch
-	(*InitProducerRequest)(nil),    // 10: meridian.v1.InitProducerRequest
-	(*InitProducerResponse)(nil),   // 11: meridian.v1.InitProducerResponse
-	(*SubscribeRequest)(nil),       // 12: meridian.v1.SubscribeRequest
-	(*SubscribeStart)(nil),         // 13: meridian.v1.SubscribeStart
-	(*Earliest)(nil),               // 14: meridian.v1.Earliest
-	(*Latest)(nil),                 // 15: meridian.v1.Latest
-	(*Credit)(nil),                 // 16: meridian.v1.Credit
-	(*SubscribeResponse)(nil),      // 17: meridian.v1.SubscribeResponse
-	(*SubscribeStarted)(nil),       // 18: meridian.v1.SubscribeStarted
-	(*Batch)(nil),                  // 19: meridian.v1.Batch
-	(*Events)(nil),                 // 20: meridian.v1.Events
-	(*StoredEvent)(nil),            // 21: meridian.v1.StoredEvent
-	(*Gap)(nil),                    // 22: meridian.v1.Gap
-	(*Skipped)(nil),                // 23: meridian.v1.Skipped
-	(*Mark)(nil),                   // 24: meridian.v1.Mark
-	(*LatestRequest)(nil),          // 25: meridian.v1.LatestRequest
-	(*LatestResponse)(nil),         // 26: meridian.v1.LatestResponse
-	(*AwaitDurableRequest)(nil),    // 27: meridian.v1.AwaitDurableRequest
-	(*AwaitDurableResponse)(nil),   // 28: meridian.v1.AwaitDurableResponse
-	(*StreamRef)(nil),              // 29: meridian.v1.StreamRef
-	(*Durability)(nil),             // 30: meridian.v1.Durability
-	(*Position)(nil),               // 31: meridian.v1.Position
-	(*Error)(nil),                  // 32: meridian.v1.Error
-	(*Lane)(nil),                   // 33: meridian.v1.Lane
-	(*StalledTransaction)(nil),     // 34: meridian.v1.StalledTransaction
-	(*Origin)(nil),                 // 35: meridian.v1.Origin
+	(*PublishOnceRequest)(nil),     // 5: meridian.v1.PublishOnceRequest
+	(*IdempotentEvent)(nil),        // 6: meridian.v1.IdempotentEvent
+	(*PublishResponse)(nil),        // 7: meridian.v1.PublishResponse
+	(*EventResult)(nil),            // 8: meridian.v1.EventResult
+	(*PublishBatchesRequest)(nil),  // 9: meridian.v1.PublishBatchesRequest
+	(*PublishBatchesResponse)(nil), // 10: meridian.v1.PublishBatchesResponse
+	(*PublishedBatch)(nil),         // 11: meridian.v1.PublishedBatch
+	(*InitProducerRequest)(nil),    // 12: meridian.v1.InitProducerRequest
+	(*InitProducerResponse)(nil),   // 13: meridian.v1.InitProducerResponse
+	(*SubscribeRequest)(nil),       // 14: meridian.v1.SubscribeRequest
+	(*SubscribeStart)(nil),         // 15: meridian.v1.SubscribeStart
+	(*Earliest)(nil),               // 16: meridian.v1.Earliest
+	(*Latest)(nil),                 // 17: meridian.v1.Latest
+	(*Credit)(nil),                 // 18: meridian.v1.Credit
+	(*SubscribeResponse)(nil),      // 19: meridian.v1.SubscribeResponse
+	(*SubscribeStarted)(nil),       // 20: meridian.v1.SubscribeStarted
+	(*Batch)(nil),                  // 21: meridian.v1.Batch
+	(*Events)(nil),                 // 22: meridian.v1.Events
+	(*StoredEvent)(nil),            // 23: meridian.v1.StoredEvent
+	(*Gap)(nil),                    // 24: meridian.v1.Gap
+	(*Skipped)(nil),                // 25: meridian.v1.Skipped
+	(*FilterFailure)(nil),          // 26: meridian.v1.FilterFailure
+	(*Mark)(nil),                   // 27: meridian.v1.Mark
+	(*LatestRequest)(nil),          // 28: meridian.v1.LatestRequest
+	(*LatestResponse)(nil),         // 29: meridian.v1.LatestResponse
+	(*AwaitDurableRequest)(nil),    // 30: meridian.v1.AwaitDurableRequest
+	(*AwaitDurableResponse)(nil),   // 31: meridian.v1.AwaitDurableResponse
+	(*StreamRef)(nil),              // 32: meridian.v1.StreamRef
+	(*Durability)(nil),             // 33: meridian.v1.Durability
+	(*Position)(nil),               // 34: meridian.v1.Position
+	(*Error)(nil),                  // 35: meridian.v1.Error
+	(*Lane)(nil),                   // 36: meridian.v1.Lane
+	(*StalledTransaction)(nil),     // 37: meridian.v1.StalledTransaction
+	(*Origin)(nil),                 // 38: meridian.v1.Origin
 }
 var file_meridian_v1_events_proto_depIdxs = []int32{
 	1,  // 0: meridian.v1.Event.headers:type_name -> meridian.v1.Header
-	29, // 1: meridian.v1.PublishRequest.stream:type_name -> meridian.v1.StreamRef
+	32, // 1: meridian.v1.PublishRequest.stream:type_name -> meridian.v1.StreamRef
 	2,  // 2: meridian.v1.PublishRequest.events:type_name -> meridian.v1.Event
-	30, // 3: meridian.v1.PublishRequest.durability:type_name -> meridian.v1.Durability
+	33, // 3: meridian.v1.PublishRequest.durability:type_name -> meridian.v1.Durability
 	3,  // 4: meridian.v1.PublishRequest.producer:type_name -> meridian.v1.Producer
-	6,  // 5: meridian.v1.PublishResponse.results:type_name -> meridian.v1.EventResult
-	31, // 6: meridian.v1.EventResult.position:type_name -> meridian.v1.Position
-	32, // 7: meridian.v1.EventResult.error:type_name -> meridian.v1.Error
-	29, // 8: meridian.v1.PublishBatchesRequest.stream:type_name -> meridian.v1.StreamRef
-	30, // 9: meridian.v1.PublishBatchesRequest.durability:type_name -> meridian.v1.Durability
-	9,  // 10: meridian.v1.PublishBatchesResponse.published:type_name -> meridian.v1.PublishedBatch
-	32, // 11: meridian.v1.PublishBatchesResponse.error:type_name -> meridian.v1.Error
-	31, // 12: meridian.v1.PublishedBatch.first:type_name -> meridian.v1.Position
-	13, // 13: meridian.v1.SubscribeRequest.start:type_name -> meridian.v1.SubscribeStart
-	16, // 14: meridian.v1.SubscribeRequest.credit:type_name -> meridian.v1.Credit
-	29, // 15: meridian.v1.SubscribeStart.stream:type_name -> meridian.v1.StreamRef
-	14, // 16: meridian.v1.SubscribeStart.earliest:type_name -> meridian.v1.Earliest
-	15, // 17: meridian.v1.SubscribeStart.latest:type_name -> meridian.v1.Latest
-	0,  // 18: meridian.v1.SubscribeStart.format:type_name -> meridian.v1.SubscribeStart.Format
-	18, // 19: meridian.v1.SubscribeResponse.started:type_name -> meridian.v1.SubscribeStarted
-	19, // 20: meridian.v1.SubscribeResponse.batch:type_name -> meridian.v1.Batch
-	22, // 21: meridian.v1.SubscribeResponse.gap:type_name -> meridian.v1.Gap
-	24, // 22: meridian.v1.SubscribeResponse.mark:type_name -> meridian.v1.Mark
-	23, // 23: meridian.v1.SubscribeResponse.skipped:type_name -> meridian.v1.Skipped
-	20, // 24: meridian.v1.SubscribeResponse.events:type_name -> meridian.v1.Events
-	33, // 25: meridian.v1.Batch.lane:type_name -> meridian.v1.Lane
-	33, // 26: meridian.v1.Events.lane:type_name -> meridian.v1.Lane
-	21, // 27: meridian.v1.Events.events:type_name -> meridian.v1.StoredEvent
-	1,  // 28: meridian.v1.StoredEvent.headers:type_name -> meridian.v1.Header
-	33, // 29: meridian.v1.Gap.lane:type_name -> meridian.v1.Lane
-	33, // 30: meridian.v1.Skipped.lane:type_name -> meridian.v1.Lane
-	34, // 31: meridian.v1.Mark.stalled:type_name -> meridian.v1.StalledTransaction
-	29, // 32: meridian.v1.LatestRequest.stream:type_name -> meridian.v1.StreamRef
-	35, // 33: meridian.v1.LatestResponse.confirmed:type_name -> meridian.v1.Origin
-	31, // 34: meridian.v1.LatestResponse.open_transactions:type_name -> meridian.v1.Position
-	29, // 35: meridian.v1.AwaitDurableRequest.stream:type_name -> meridian.v1.StreamRef
-	31, // 36: meridian.v1.AwaitDurableRequest.position:type_name -> meridian.v1.Position
-	31, // 37: meridian.v1.AwaitDurableResponse.position:type_name -> meridian.v1.Position
-	4,  // 38: meridian.v1.EventService.Publish:input_type -> meridian.v1.PublishRequest
-	7,  // 39: meridian.v1.EventService.PublishBatches:input_type -> meridian.v1.PublishBatchesRequest
-	10, // 40: meridian.v1.EventService.InitProducer:input_type -> meridian.v1.InitProducerRequest
-	12, // 41: meridian.v1.EventService.Subscribe:input_type -> meridian.v1.SubscribeRequest
-	13, // 42: meridian.v1.EventService.Read:input_type -> meridian.v1.SubscribeStart
-	25, // 43: meridian.v1.EventService.Latest:input_type -> meridian.v1.LatestRequest
-	27, // 44: meridian.v1.EventService.AwaitDurable:input_type -> meridian.v1.AwaitDurableRequest
-	5,  // 45: meridian.v1.EventService.Publish:output_type -> meridian.v1.PublishResponse
-	8,  // 46: meridian.v1.EventService.PublishBatches:output_type -> meridian.v1.PublishBatchesResponse
-	11, // 47: meridian.v1.EventService.InitProducer:output_type -> meridian.v1.InitProducerResponse
-	17, // 48: meridian.v1.EventService.Subscribe:output_type -> meridian.v1.SubscribeResponse
-	17, // 49: meridian.v1.EventService.Read:output_type -> meridian.v1.SubscribeResponse
-	26, // 50: meridian.v1.EventService.Latest:output_type -> meridian.v1.LatestResponse
-	28, // 51: meridian.v1.EventService.AwaitDurable:output_type -> meridian.v1.AwaitDurableResponse
-	45, // [45:52] is the sub-list for method output_type
-	38, // [38:45] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	32, // 5: meridian.v1.PublishOnceRequest.stream:type_name -> meridian.v1.StreamRef
+	6,  // 6: meridian.v1.PublishOnceRequest.events:type_name -> meridian.v1.IdempotentEvent
+	33, // 7: meridian.v1.PublishOnceRequest.durability:type_name -> meridian.v1.Durability
+	2,  // 8: meridian.v1.IdempotentEvent.event:type_name -> meridian.v1.Event
+	8,  // 9: meridian.v1.PublishResponse.results:type_name -> meridian.v1.EventResult
+	34, // 10: meridian.v1.EventResult.position:type_name -> meridian.v1.Position
+	35, // 11: meridian.v1.EventResult.error:type_name -> meridian.v1.Error
+	32, // 12: meridian.v1.PublishBatchesRequest.stream:type_name -> meridian.v1.StreamRef
+	33, // 13: meridian.v1.PublishBatchesRequest.durability:type_name -> meridian.v1.Durability
+	11, // 14: meridian.v1.PublishBatchesResponse.published:type_name -> meridian.v1.PublishedBatch
+	35, // 15: meridian.v1.PublishBatchesResponse.error:type_name -> meridian.v1.Error
+	34, // 16: meridian.v1.PublishedBatch.first:type_name -> meridian.v1.Position
+	15, // 17: meridian.v1.SubscribeRequest.start:type_name -> meridian.v1.SubscribeStart
+	18, // 18: meridian.v1.SubscribeRequest.credit:type_name -> meridian.v1.Credit
+	15, // 19: meridian.v1.SubscribeRequest.filtered_start:type_name -> meridian.v1.SubscribeStart
+	32, // 20: meridian.v1.SubscribeStart.stream:type_name -> meridian.v1.StreamRef
+	16, // 21: meridian.v1.SubscribeStart.earliest:type_name -> meridian.v1.Earliest
+	17, // 22: meridian.v1.SubscribeStart.latest:type_name -> meridian.v1.Latest
+	0,  // 23: meridian.v1.SubscribeStart.format:type_name -> meridian.v1.SubscribeStart.Format
+	20, // 24: meridian.v1.SubscribeResponse.started:type_name -> meridian.v1.SubscribeStarted
+	21, // 25: meridian.v1.SubscribeResponse.batch:type_name -> meridian.v1.Batch
+	24, // 26: meridian.v1.SubscribeResponse.gap:type_name -> meridian.v1.Gap
+	27, // 27: meridian.v1.SubscribeResponse.mark:type_name -> meridian.v1.Mark
+	25, // 28: meridian.v1.SubscribeResponse.skipped:type_name -> meridian.v1.Skipped
+	22, // 29: meridian.v1.SubscribeResponse.events:type_name -> meridian.v1.Events
+	26, // 30: meridian.v1.SubscribeResponse.filter_failure:type_name -> meridian.v1.FilterFailure
+	36, // 31: meridian.v1.Batch.lane:type_name -> meridian.v1.Lane
+	36, // 32: meridian.v1.Events.lane:type_name -> meridian.v1.Lane
+	23, // 33: meridian.v1.Events.events:type_name -> meridian.v1.StoredEvent
+	1,  // 34: meridian.v1.StoredEvent.headers:type_name -> meridian.v1.Header
+	36, // 35: meridian.v1.Gap.lane:type_name -> meridian.v1.Lane
+	36, // 36: meridian.v1.Skipped.lane:type_name -> meridian.v1.Lane
+	36, // 37: meridian.v1.FilterFailure.lane:type_name -> meridian.v1.Lane
+	37, // 38: meridian.v1.Mark.stalled:type_name -> meridian.v1.StalledTransaction
+	32, // 39: meridian.v1.LatestRequest.stream:type_name -> meridian.v1.StreamRef
+	38, // 40: meridian.v1.LatestResponse.confirmed:type_name -> meridian.v1.Origin
+	34, // 41: meridian.v1.LatestResponse.open_transactions:type_name -> meridian.v1.Position
+	32, // 42: meridian.v1.AwaitDurableRequest.stream:type_name -> meridian.v1.StreamRef
+	34, // 43: meridian.v1.AwaitDurableRequest.position:type_name -> meridian.v1.Position
+	34, // 44: meridian.v1.AwaitDurableResponse.position:type_name -> meridian.v1.Position
+	4,  // 45: meridian.v1.EventService.Publish:input_type -> meridian.v1.PublishRequest
+	5,  // 46: meridian.v1.EventService.PublishOnce:input_type -> meridian.v1.PublishOnceRequest
+	9,  // 47: meridian.v1.EventService.PublishBatches:input_type -> meridian.v1.PublishBatchesRequest
+	12, // 48: meridian.v1.EventService.InitProducer:input_type -> meridian.v1.InitProducerRequest
+	14, // 49: meridian.v1.EventService.Subscribe:input_type -> meridian.v1.SubscribeRequest
+	15, // 50: meridian.v1.EventService.Read:input_type -> meridian.v1.SubscribeStart
+	28, // 51: meridian.v1.EventService.Latest:input_type -> meridian.v1.LatestRequest
+	30, // 52: meridian.v1.EventService.AwaitDurable:input_type -> meridian.v1.AwaitDurableRequest
+	7,  // 53: meridian.v1.EventService.Publish:output_type -> meridian.v1.PublishResponse
+	7,  // 54: meridian.v1.EventService.PublishOnce:output_type -> meridian.v1.PublishResponse
+	10, // 55: meridian.v1.EventService.PublishBatches:output_type -> meridian.v1.PublishBatchesResponse
+	13, // 56: meridian.v1.EventService.InitProducer:output_type -> meridian.v1.InitProducerResponse
+	19, // 57: meridian.v1.EventService.Subscribe:output_type -> meridian.v1.SubscribeResponse
+	19, // 58: meridian.v1.EventService.Read:output_type -> meridian.v1.SubscribeResponse
+	29, // 59: meridian.v1.EventService.Latest:output_type -> meridian.v1.LatestResponse
+	31, // 60: meridian.v1.EventService.AwaitDurable:output_type -> meridian.v1.AwaitDurableResponse
+	53, // [53:61] is the sub-list for method output_type
+	45, // [45:53] is the sub-list for method input_type
+	45, // [45:45] is the sub-list for extension type_name
+	45, // [45:45] is the sub-list for extension extendee
+	0,  // [0:45] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_events_proto_init() }
@@ -2614,42 +2924,44 @@ func file_meridian_v1_events_proto_init() {
 	file_meridian_v1_events_proto_msgTypes[0].OneofWrappers = []any{}
 	file_meridian_v1_events_proto_msgTypes[1].OneofWrappers = []any{}
 	file_meridian_v1_events_proto_msgTypes[3].OneofWrappers = []any{}
-	file_meridian_v1_events_proto_msgTypes[5].OneofWrappers = []any{
+	file_meridian_v1_events_proto_msgTypes[7].OneofWrappers = []any{
 		(*EventResult_Position)(nil),
 		(*EventResult_Error)(nil),
 	}
-	file_meridian_v1_events_proto_msgTypes[7].OneofWrappers = []any{
+	file_meridian_v1_events_proto_msgTypes[9].OneofWrappers = []any{
 		(*PublishBatchesResponse_Published)(nil),
 		(*PublishBatchesResponse_Error)(nil),
 	}
-	file_meridian_v1_events_proto_msgTypes[11].OneofWrappers = []any{
+	file_meridian_v1_events_proto_msgTypes[13].OneofWrappers = []any{
 		(*SubscribeRequest_Start)(nil),
 		(*SubscribeRequest_Credit)(nil),
+		(*SubscribeRequest_FilteredStart)(nil),
 	}
-	file_meridian_v1_events_proto_msgTypes[12].OneofWrappers = []any{
+	file_meridian_v1_events_proto_msgTypes[14].OneofWrappers = []any{
 		(*SubscribeStart_Earliest)(nil),
 		(*SubscribeStart_Latest)(nil),
 		(*SubscribeStart_TimeMs)(nil),
 		(*SubscribeStart_Cursor)(nil),
 	}
-	file_meridian_v1_events_proto_msgTypes[16].OneofWrappers = []any{
+	file_meridian_v1_events_proto_msgTypes[18].OneofWrappers = []any{
 		(*SubscribeResponse_Started)(nil),
 		(*SubscribeResponse_Batch)(nil),
 		(*SubscribeResponse_Gap)(nil),
 		(*SubscribeResponse_Mark)(nil),
 		(*SubscribeResponse_Skipped)(nil),
 		(*SubscribeResponse_Events)(nil),
+		(*SubscribeResponse_FilterFailure)(nil),
 	}
-	file_meridian_v1_events_proto_msgTypes[18].OneofWrappers = []any{}
-	file_meridian_v1_events_proto_msgTypes[19].OneofWrappers = []any{}
 	file_meridian_v1_events_proto_msgTypes[20].OneofWrappers = []any{}
+	file_meridian_v1_events_proto_msgTypes[21].OneofWrappers = []any{}
+	file_meridian_v1_events_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_events_proto_rawDesc), len(file_meridian_v1_events_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   28,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

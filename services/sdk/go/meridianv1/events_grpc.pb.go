@@ -22,6 +22,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	EventService_Publish_FullMethodName        = "/meridian.v1.EventService/Publish"
+	EventService_PublishOnce_FullMethodName    = "/meridian.v1.EventService/PublishOnce"
 	EventService_PublishBatches_FullMethodName = "/meridian.v1.EventService/PublishBatches"
 	EventService_InitProducer_FullMethodName   = "/meridian.v1.EventService/InitProducer"
 	EventService_Subscribe_FullMethodName      = "/meridian.v1.EventService/Subscribe"
@@ -43,6 +44,13 @@ type EventServiceClient interface {
 	// Errors include NO_SUCH_PARTITION, EVENT_TOO_LARGE, BATCH_TOO_LARGE, QUOTA_EXCEEDED, DURABILITY_UNAVAILABLE and
 	// DEADLINE_EXCEEDED. An idempotent producer can also get PRODUCER_FENCED, PRODUCER_EXPIRED and OUT_OF_SEQUENCE.
 	Publish(ctx context.Context, in *PublishRequest, opts ...grpc.CallOption) (*PublishResponse, error)
+	// Publishes events with idempotency keys. If a key was used within the stream's idempotency window, nothing is stored,
+	// and the result has the position of the first event. The call is therefore safe to repeat after any error.
+	//
+	// An event whose key was used with other content fails with INVALID_ARGUMENT and the metadata `cause` =
+	// `idempotency_key_reused`. Other errors are those of `Publish`. Requires feature level 14. Not implemented by
+	// releases before 0.4.0.
+	PublishOnce(ctx context.Context, in *PublishOnceRequest, opts ...grpc.CallOption) (*PublishResponse, error)
 	// Publishes batches that the client has encoded as Kafka RecordBatch v2. Requests are pipelined: responses arrive in
 	// any order and are matched by `request_id`.
 	//
@@ -83,6 +91,16 @@ func (c *eventServiceClient) Publish(ctx context.Context, in *PublishRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PublishResponse)
 	err := c.cc.Invoke(ctx, EventService_Publish_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *eventServiceClient) PublishOnce(ctx context.Context, in *PublishOnceRequest, opts ...grpc.CallOption) (*PublishResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PublishResponse)
+	err := c.cc.Invoke(ctx, EventService_PublishOnce_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -177,6 +195,13 @@ type EventServiceServer interface {
 	// Errors include NO_SUCH_PARTITION, EVENT_TOO_LARGE, BATCH_TOO_LARGE, QUOTA_EXCEEDED, DURABILITY_UNAVAILABLE and
 	// DEADLINE_EXCEEDED. An idempotent producer can also get PRODUCER_FENCED, PRODUCER_EXPIRED and OUT_OF_SEQUENCE.
 	Publish(context.Context, *PublishRequest) (*PublishResponse, error)
+	// Publishes events with idempotency keys. If a key was used within the stream's idempotency window, nothing is stored,
+	// and the result has the position of the first event. The call is therefore safe to repeat after any error.
+	//
+	// An event whose key was used with other content fails with INVALID_ARGUMENT and the metadata `cause` =
+	// `idempotency_key_reused`. Other errors are those of `Publish`. Requires feature level 14. Not implemented by
+	// releases before 0.4.0.
+	PublishOnce(context.Context, *PublishOnceRequest) (*PublishResponse, error)
 	// Publishes batches that the client has encoded as Kafka RecordBatch v2. Requests are pipelined: responses arrive in
 	// any order and are matched by `request_id`.
 	//
@@ -215,6 +240,9 @@ type UnimplementedEventServiceServer struct{}
 
 func (UnimplementedEventServiceServer) Publish(context.Context, *PublishRequest) (*PublishResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Publish not implemented")
+}
+func (UnimplementedEventServiceServer) PublishOnce(context.Context, *PublishOnceRequest) (*PublishResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PublishOnce not implemented")
 }
 func (UnimplementedEventServiceServer) PublishBatches(grpc.BidiStreamingServer[PublishBatchesRequest, PublishBatchesResponse]) error {
 	return status.Error(codes.Unimplemented, "method PublishBatches not implemented")
@@ -269,6 +297,24 @@ func _EventService_Publish_Handler(srv interface{}, ctx context.Context, dec fun
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(EventServiceServer).Publish(ctx, req.(*PublishRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _EventService_PublishOnce_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PublishOnceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(EventServiceServer).PublishOnce(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: EventService_PublishOnce_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(EventServiceServer).PublishOnce(ctx, req.(*PublishOnceRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -362,6 +408,10 @@ var EventService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Publish",
 			Handler:    _EventService_Publish_Handler,
+		},
+		{
+			MethodName: "PublishOnce",
+			Handler:    _EventService_PublishOnce_Handler,
 		},
 		{
 			MethodName: "InitProducer",

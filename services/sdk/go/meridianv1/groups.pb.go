@@ -292,7 +292,12 @@ type HeartbeatRequest struct {
 	UncommittedPartitions []uint32 `protobuf:"varint,14,rep,packed,name=uncommitted_partitions,json=uncommittedPartitions,proto3" json:"uncommitted_partitions,omitempty"`
 	// The highest `Batch.hlc` that the member has received. With it, the next owner's `repeated_before_hlc` covers the
 	// uncommitted events even if the coordinator's clock is slow.
-	ReceivedHlc   uint64 `protobuf:"varint,15,opt,name=received_hlc,json=receivedHlc,proto3" json:"received_hlc,omitempty"`
+	ReceivedHlc uint64 `protobuf:"varint,15,opt,name=received_hlc,json=receivedHlc,proto3" json:"received_hlc,omitempty"`
+	// The filter that the member expects, which is stored if this heartbeat creates the group. The request fails with
+	// INVALID_ARGUMENT if an existing group has another filter. Empty accepts the group's filter.
+	Filter string `protobuf:"bytes,16,opt,name=filter,proto3" json:"filter,omitempty"`
+	// Set if the member subscribes with `HeartbeatResponse.filter`. Other members cannot join a group with a filter.
+	AppliesFilter bool `protobuf:"varint,17,opt,name=applies_filter,json=appliesFilter,proto3" json:"applies_filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -432,6 +437,20 @@ func (x *HeartbeatRequest) GetReceivedHlc() uint64 {
 	return 0
 }
 
+func (x *HeartbeatRequest) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
+func (x *HeartbeatRequest) GetAppliesFilter() bool {
+	if x != nil {
+		return x.AppliesFilter
+	}
+	return false
+}
+
 // A partition that is assigned to a member.
 type AssignedPartition struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -539,8 +558,10 @@ type HeartbeatResponse struct {
 	// were added. To keep key order, pause them together and read them through one subscription. Equals
 	// `stream_partitions` if no partitions share keys. 0 on standby and from nodes before 0.4.0: treat it as 1.
 	AssignmentUnits uint32 `protobuf:"varint,8,opt,name=assignment_units,json=assignmentUnits,proto3" json:"assignment_units,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The group's filter. Pass it as `SubscribeStart.filter`.
+	Filter        string `protobuf:"bytes,9,opt,name=filter,proto3" json:"filter,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *HeartbeatResponse) Reset() {
@@ -627,6 +648,13 @@ func (x *HeartbeatResponse) GetAssignmentUnits() uint32 {
 		return x.AssignmentUnits
 	}
 	return 0
+}
+
+func (x *HeartbeatResponse) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
 }
 
 // Request message for `Commit`.
@@ -846,8 +874,10 @@ type CreateGroupRequest struct {
 	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
 	Group  string                 `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Start position. Defaults to the earliest event.
-	Start         *GroupStart `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
-	Scope         GroupScope  `protobuf:"varint,4,opt,name=scope,proto3,enum=meridian.v1.GroupScope" json:"scope,omitempty"`
+	Start *GroupStart `protobuf:"bytes,3,opt,name=start,proto3" json:"start,omitempty"`
+	Scope GroupScope  `protobuf:"varint,4,opt,name=scope,proto3,enum=meridian.v1.GroupScope" json:"scope,omitempty"`
+	// See `Group.filter`. If it is set and an existing group has another filter, the request fails with GROUP_EXISTS.
+	Filter        string `protobuf:"bytes,5,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -910,6 +940,13 @@ func (x *CreateGroupRequest) GetScope() GroupScope {
 	return GroupScope_GROUP_SCOPE_UNSPECIFIED
 }
 
+func (x *CreateGroupRequest) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
 // Response message for `CreateGroup`.
 type CreateGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -964,6 +1001,88 @@ func (x *CreateGroupResponse) GetExisted() bool {
 	return false
 }
 
+// Request message for `CheckFilter`.
+type CheckFilterRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Filter        string                 `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckFilterRequest) Reset() {
+	*x = CheckFilterRequest{}
+	mi := &file_meridian_v1_groups_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckFilterRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckFilterRequest) ProtoMessage() {}
+
+func (x *CheckFilterRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_groups_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckFilterRequest.ProtoReflect.Descriptor instead.
+func (*CheckFilterRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *CheckFilterRequest) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
+// Response message for `CheckFilter`.
+type CheckFilterResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckFilterResponse) Reset() {
+	*x = CheckFilterResponse{}
+	mi := &file_meridian_v1_groups_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckFilterResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckFilterResponse) ProtoMessage() {}
+
+func (x *CheckFilterResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_groups_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckFilterResponse.ProtoReflect.Descriptor instead.
+func (*CheckFilterResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{11}
+}
+
 // Request message for `UpdateGroup`.
 type UpdateGroupRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -978,13 +1097,17 @@ type UpdateGroupRequest struct {
 	// otherwise returns NOT_LEADER. If unset, the setting is unchanged. Enabling it requires feature level 14, and three
 	// regions or witnesses.
 	MajorityLease *bool `protobuf:"varint,200,opt,name=majority_lease,json=majorityLease,proto3,oneof" json:"majority_lease,omitempty"`
+	// Replaces the filter, or removes it if empty. If unset, the filter is unchanged. The new filter applies from the
+	// committed positions, or to a work queue's later deliveries except redrives. Fails with GROUP_IN_USE while a consumer
+	// group has members.
+	Filter        *string `protobuf:"bytes,5,opt,name=filter,proto3,oneof" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateGroupRequest) Reset() {
 	*x = UpdateGroupRequest{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[10]
+	mi := &file_meridian_v1_groups_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -996,7 +1119,7 @@ func (x *UpdateGroupRequest) String() string {
 func (*UpdateGroupRequest) ProtoMessage() {}
 
 func (x *UpdateGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[10]
+	mi := &file_meridian_v1_groups_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1009,7 +1132,7 @@ func (x *UpdateGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateGroupRequest.ProtoReflect.Descriptor instead.
 func (*UpdateGroupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *UpdateGroupRequest) GetStream() *StreamRef {
@@ -1047,6 +1170,13 @@ func (x *UpdateGroupRequest) GetMajorityLease() bool {
 	return false
 }
 
+func (x *UpdateGroupRequest) GetFilter() string {
+	if x != nil && x.Filter != nil {
+		return *x.Filter
+	}
+	return ""
+}
+
 // Response message for `UpdateGroup`.
 type UpdateGroupResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1058,7 +1188,7 @@ type UpdateGroupResponse struct {
 
 func (x *UpdateGroupResponse) Reset() {
 	*x = UpdateGroupResponse{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[11]
+	mi := &file_meridian_v1_groups_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1070,7 +1200,7 @@ func (x *UpdateGroupResponse) String() string {
 func (*UpdateGroupResponse) ProtoMessage() {}
 
 func (x *UpdateGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[11]
+	mi := &file_meridian_v1_groups_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1083,7 +1213,7 @@ func (x *UpdateGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateGroupResponse.ProtoReflect.Descriptor instead.
 func (*UpdateGroupResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UpdateGroupResponse) GetChanged() bool {
@@ -1104,7 +1234,7 @@ type GetGroupRequest struct {
 
 func (x *GetGroupRequest) Reset() {
 	*x = GetGroupRequest{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[12]
+	mi := &file_meridian_v1_groups_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1116,7 +1246,7 @@ func (x *GetGroupRequest) String() string {
 func (*GetGroupRequest) ProtoMessage() {}
 
 func (x *GetGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[12]
+	mi := &file_meridian_v1_groups_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1129,7 +1259,7 @@ func (x *GetGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGroupRequest.ProtoReflect.Descriptor instead.
 func (*GetGroupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *GetGroupRequest) GetStream() *StreamRef {
@@ -1156,7 +1286,7 @@ type GetGroupResponse struct {
 
 func (x *GetGroupResponse) Reset() {
 	*x = GetGroupResponse{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[13]
+	mi := &file_meridian_v1_groups_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1168,7 +1298,7 @@ func (x *GetGroupResponse) String() string {
 func (*GetGroupResponse) ProtoMessage() {}
 
 func (x *GetGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[13]
+	mi := &file_meridian_v1_groups_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1181,7 +1311,7 @@ func (x *GetGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetGroupResponse.ProtoReflect.Descriptor instead.
 func (*GetGroupResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *GetGroupResponse) GetGroup() *Group {
@@ -1228,13 +1358,16 @@ type Group struct {
 	SubscribedOrigins []*Origin `protobuf:"bytes,17,rep,name=subscribed_origins,json=subscribedOrigins,proto3" json:"subscribed_origins,omitempty"`
 	// See `UpdateGroupRequest.majority_lease`.
 	MajorityLease bool `protobuf:"varint,200,opt,name=majority_lease,json=majorityLease,proto3" json:"majority_lease,omitempty"`
+	// The group receives only the events that match this expression (see `SubscribeStart.filter`). Empty means all events.
+	// Requires feature level 14.
+	Filter        string `protobuf:"bytes,18,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Group) Reset() {
 	*x = Group{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[14]
+	mi := &file_meridian_v1_groups_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1246,7 +1379,7 @@ func (x *Group) String() string {
 func (*Group) ProtoMessage() {}
 
 func (x *Group) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[14]
+	mi := &file_meridian_v1_groups_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1259,7 +1392,7 @@ func (x *Group) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Group.ProtoReflect.Descriptor instead.
 func (*Group) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Group) GetStream() *StreamRef {
@@ -1388,6 +1521,13 @@ func (x *Group) GetMajorityLease() bool {
 	return false
 }
 
+func (x *Group) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
+}
+
 // The committed position of one lane.
 type CommittedLane struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1404,7 +1544,7 @@ type CommittedLane struct {
 
 func (x *CommittedLane) Reset() {
 	*x = CommittedLane{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[15]
+	mi := &file_meridian_v1_groups_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1416,7 +1556,7 @@ func (x *CommittedLane) String() string {
 func (*CommittedLane) ProtoMessage() {}
 
 func (x *CommittedLane) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[15]
+	mi := &file_meridian_v1_groups_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1429,7 +1569,7 @@ func (x *CommittedLane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommittedLane.ProtoReflect.Descriptor instead.
 func (*CommittedLane) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CommittedLane) GetLane() *Lane {
@@ -1478,7 +1618,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[16]
+	mi := &file_meridian_v1_groups_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1630,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[16]
+	mi := &file_meridian_v1_groups_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1643,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GroupMember) GetMember() string {
@@ -1554,7 +1694,7 @@ type GroupPartition struct {
 
 func (x *GroupPartition) Reset() {
 	*x = GroupPartition{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[17]
+	mi := &file_meridian_v1_groups_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1566,7 +1706,7 @@ func (x *GroupPartition) String() string {
 func (*GroupPartition) ProtoMessage() {}
 
 func (x *GroupPartition) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[17]
+	mi := &file_meridian_v1_groups_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1579,7 +1719,7 @@ func (x *GroupPartition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPartition.ProtoReflect.Descriptor instead.
 func (*GroupPartition) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GroupPartition) GetPartition() uint32 {
@@ -1620,7 +1760,7 @@ type GroupLag struct {
 
 func (x *GroupLag) Reset() {
 	*x = GroupLag{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[18]
+	mi := &file_meridian_v1_groups_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1632,7 +1772,7 @@ func (x *GroupLag) String() string {
 func (*GroupLag) ProtoMessage() {}
 
 func (x *GroupLag) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[18]
+	mi := &file_meridian_v1_groups_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1645,7 +1785,7 @@ func (x *GroupLag) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupLag.ProtoReflect.Descriptor instead.
 func (*GroupLag) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *GroupLag) GetEvents() uint64 {
@@ -1696,7 +1836,7 @@ type ListGroupsRequest struct {
 
 func (x *ListGroupsRequest) Reset() {
 	*x = ListGroupsRequest{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[19]
+	mi := &file_meridian_v1_groups_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1848,7 @@ func (x *ListGroupsRequest) String() string {
 func (*ListGroupsRequest) ProtoMessage() {}
 
 func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[19]
+	mi := &file_meridian_v1_groups_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1861,7 @@ func (x *ListGroupsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsRequest.ProtoReflect.Descriptor instead.
 func (*ListGroupsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListGroupsRequest) GetStream() *StreamRef {
@@ -1771,7 +1911,7 @@ type ListGroupsResponse struct {
 
 func (x *ListGroupsResponse) Reset() {
 	*x = ListGroupsResponse{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[20]
+	mi := &file_meridian_v1_groups_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1783,7 +1923,7 @@ func (x *ListGroupsResponse) String() string {
 func (*ListGroupsResponse) ProtoMessage() {}
 
 func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[20]
+	mi := &file_meridian_v1_groups_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1796,7 +1936,7 @@ func (x *ListGroupsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGroupsResponse.ProtoReflect.Descriptor instead.
 func (*ListGroupsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListGroupsResponse) GetGroups() []*GroupSummary {
@@ -1833,7 +1973,7 @@ type GroupSummary struct {
 
 func (x *GroupSummary) Reset() {
 	*x = GroupSummary{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[21]
+	mi := &file_meridian_v1_groups_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1845,7 +1985,7 @@ func (x *GroupSummary) String() string {
 func (*GroupSummary) ProtoMessage() {}
 
 func (x *GroupSummary) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[21]
+	mi := &file_meridian_v1_groups_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1858,7 +1998,7 @@ func (x *GroupSummary) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupSummary.ProtoReflect.Descriptor instead.
 func (*GroupSummary) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *GroupSummary) GetStream() *StreamRef {
@@ -1925,7 +2065,7 @@ type ResetGroupRequest struct {
 
 func (x *ResetGroupRequest) Reset() {
 	*x = ResetGroupRequest{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[22]
+	mi := &file_meridian_v1_groups_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1937,7 +2077,7 @@ func (x *ResetGroupRequest) String() string {
 func (*ResetGroupRequest) ProtoMessage() {}
 
 func (x *ResetGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[22]
+	mi := &file_meridian_v1_groups_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1950,7 +2090,7 @@ func (x *ResetGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetGroupRequest.ProtoReflect.Descriptor instead.
 func (*ResetGroupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ResetGroupRequest) GetStream() *StreamRef {
@@ -1998,7 +2138,7 @@ type ResetGroupResponse struct {
 
 func (x *ResetGroupResponse) Reset() {
 	*x = ResetGroupResponse{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[23]
+	mi := &file_meridian_v1_groups_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2010,7 +2150,7 @@ func (x *ResetGroupResponse) String() string {
 func (*ResetGroupResponse) ProtoMessage() {}
 
 func (x *ResetGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[23]
+	mi := &file_meridian_v1_groups_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2023,7 +2163,7 @@ func (x *ResetGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetGroupResponse.ProtoReflect.Descriptor instead.
 func (*ResetGroupResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ResetGroupResponse) GetBefore() []byte {
@@ -2065,7 +2205,7 @@ type DeleteGroupRequest struct {
 
 func (x *DeleteGroupRequest) Reset() {
 	*x = DeleteGroupRequest{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[24]
+	mi := &file_meridian_v1_groups_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2077,7 +2217,7 @@ func (x *DeleteGroupRequest) String() string {
 func (*DeleteGroupRequest) ProtoMessage() {}
 
 func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[24]
+	mi := &file_meridian_v1_groups_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2090,7 +2230,7 @@ func (x *DeleteGroupRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGroupRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DeleteGroupRequest) GetStream() *StreamRef {
@@ -2116,7 +2256,7 @@ type DeleteGroupResponse struct {
 
 func (x *DeleteGroupResponse) Reset() {
 	*x = DeleteGroupResponse{}
-	mi := &file_meridian_v1_groups_proto_msgTypes[25]
+	mi := &file_meridian_v1_groups_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2128,7 +2268,7 @@ func (x *DeleteGroupResponse) String() string {
 func (*DeleteGroupResponse) ProtoMessage() {}
 
 func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_groups_proto_msgTypes[25]
+	mi := &file_meridian_v1_groups_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2141,7 +2281,7 @@ func (x *DeleteGroupResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGroupResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGroupResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_groups_proto_rawDescGZIP(), []int{27}
 }
 
 var File_meridian_v1_groups_proto protoreflect.FileDescriptor
@@ -2158,7 +2298,7 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x04from\"C\n" +
 	"\rHeldPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x14\n" +
-	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"\xcd\x04\n" +
+	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\"\x8c\x05\n" +
 	"\x10HeartbeatRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2177,13 +2317,15 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x05scope\x18\f \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\x12B\n" +
 	"\x12subscribed_origins\x18\r \x03(\v2\x13.meridian.v1.OriginR\x11subscribedOrigins\x125\n" +
 	"\x16uncommitted_partitions\x18\x0e \x03(\rR\x15uncommittedPartitions\x12!\n" +
-	"\freceived_hlc\x18\x0f \x01(\x04R\vreceivedHlc\"\xb9\x01\n" +
+	"\freceived_hlc\x18\x0f \x01(\x04R\vreceivedHlc\x12\x16\n" +
+	"\x06filter\x18\x10 \x01(\tR\x06filter\x12%\n" +
+	"\x0eapplies_filter\x18\x11 \x01(\bR\rappliesFilter\"\xb9\x01\n" +
 	"\x11AssignedPartition\x12\x1c\n" +
 	"\tpartition\x18\x01 \x01(\rR\tpartition\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x17\n" +
 	"\agive_up\x18\x03 \x01(\bR\x06giveUp\x12.\n" +
 	"\x13repeated_before_hlc\x18\x04 \x01(\x04R\x11repeatedBeforeHlc\x12'\n" +
-	"\x0frepeated_region\x18\x05 \x01(\rR\x0erepeatedRegion\"\xcb\x02\n" +
+	"\x0frepeated_region\x18\x05 \x01(\rR\x0erepeatedRegion\"\xe3\x02\n" +
 	"\x11HeartbeatResponse\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
@@ -2196,7 +2338,8 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x0enext_within_ms\x18\x05 \x01(\x04R\fnextWithinMs\x12#\n" +
 	"\ractive_region\x18\x06 \x01(\tR\factiveRegion\x12+\n" +
 	"\x11stream_partitions\x18\a \x01(\rR\x10streamPartitions\x12)\n" +
-	"\x10assignment_units\x18\b \x01(\rR\x0fassignmentUnits\"\x9f\x02\n" +
+	"\x10assignment_units\x18\b \x01(\rR\x0fassignmentUnits\x12\x16\n" +
+	"\x06filter\x18\t \x01(\tR\x06filter\"\x9f\x02\n" +
 	"\rCommitRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2210,30 +2353,36 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x12\n" +
 	"\x04note\x18\x02 \x01(\tR\x04note\"$\n" +
 	"\x0eCommitResponse\x12\x12\n" +
-	"\x04lost\x18\x01 \x03(\rR\x04lost\"\xb8\x01\n" +
+	"\x04lost\x18\x01 \x03(\rR\x04lost\"\xd0\x01\n" +
 	"\x12CreateGroupRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12-\n" +
 	"\x05start\x18\x03 \x01(\v2\x17.meridian.v1.GroupStartR\x05start\x12-\n" +
-	"\x05scope\x18\x04 \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\"Y\n" +
+	"\x05scope\x18\x04 \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\x12\x16\n" +
+	"\x06filter\x18\x05 \x01(\tR\x06filter\"Y\n" +
 	"\x13CreateGroupResponse\x12(\n" +
 	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\"\x97\x02\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\",\n" +
+	"\x12CheckFilterRequest\x12\x16\n" +
+	"\x06filter\x18\x01 \x01(\tR\x06filter\"\x15\n" +
+	"\x13CheckFilterResponse\"\xbf\x02\n" +
 	"\x12UpdateGroupRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12-\n" +
 	"\x05scope\x18\x03 \x01(\x0e2\x17.meridian.v1.GroupScopeR\x05scope\x124\n" +
 	"\x13deletion_protection\x18\x04 \x01(\bH\x00R\x12deletionProtection\x88\x01\x01\x12+\n" +
-	"\x0emajority_lease\x18\xc8\x01 \x01(\bH\x01R\rmajorityLease\x88\x01\x01B\x16\n" +
+	"\x0emajority_lease\x18\xc8\x01 \x01(\bH\x01R\rmajorityLease\x88\x01\x01\x12\x1b\n" +
+	"\x06filter\x18\x05 \x01(\tH\x02R\x06filter\x88\x01\x01B\x16\n" +
 	"\x14_deletion_protectionB\x11\n" +
-	"\x0f_majority_lease\"/\n" +
+	"\x0f_majority_leaseB\t\n" +
+	"\a_filter\"/\n" +
 	"\x13UpdateGroupResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\bR\achanged\"W\n" +
 	"\x0fGetGroupRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"<\n" +
 	"\x10GetGroupResponse\x12(\n" +
-	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\"\x9f\x06\n" +
+	"\x05group\x18\x01 \x01(\v2\x12.meridian.v1.GroupR\x05group\"\xb7\x06\n" +
 	"\x05Group\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12-\n" +
@@ -2258,7 +2407,8 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"\x13deletion_protection\x18\x0f \x01(\bR\x12deletionProtection\x12\"\n" +
 	"\rqueue_idle_ms\x18\x10 \x01(\x04R\vqueueIdleMs\x12B\n" +
 	"\x12subscribed_origins\x18\x11 \x03(\v2\x13.meridian.v1.OriginR\x11subscribedOrigins\x12&\n" +
-	"\x0emajority_lease\x18\xc8\x01 \x01(\bR\rmajorityLease\"\x81\x01\n" +
+	"\x0emajority_lease\x18\xc8\x01 \x01(\bR\rmajorityLease\x12\x16\n" +
+	"\x06filter\x18\x12 \x01(\tR\x06filter\"\x81\x01\n" +
 	"\rCommittedLane\x12%\n" +
 	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\x04R\x04next\x12!\n" +
@@ -2319,12 +2469,13 @@ const file_meridian_v1_groups_proto_rawDesc = "" +
 	"GroupScope\x12\x1b\n" +
 	"\x17GROUP_SCOPE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12GROUP_SCOPE_REGION\x10\x01\x12\x16\n" +
-	"\x12GROUP_SCOPE_GLOBAL\x10\x022\x99\b\n" +
+	"\x12GROUP_SCOPE_GLOBAL\x10\x022\xf3\b\n" +
 	"\fGroupService\x12`\n" +
 	"\tHeartbeat\x12\x1d.meridian.v1.HeartbeatRequest\x1a\x1e.meridian.v1.HeartbeatResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12W\n" +
 	"\x06Commit\x12\x1a.meridian.v1.CommitRequest\x1a\x1b.meridian.v1.CommitResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12\x9c\x01\n" +
 	"\vCreateGroup\x12\x1f.meridian.v1.CreateGroupRequest\x1a .meridian.v1.CreateGroupResponse\"Jڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$2\n" +
-	"'{stream.tenant}/{stream.stream}@{group}2\aexisted\x12\xbf\x01\n" +
+	"'{stream.tenant}/{stream.stream}@{group}2\aexisted\x12X\n" +
+	"\vCheckFilter\x12\x1f.meridian.v1.CheckFilterRequest\x1a .meridian.v1.CheckFilterResponse\"\x06ڑ$\x02\b\x01\x12\xbf\x01\n" +
 	"\vUpdateGroup\x12\x1f.meridian.v1.UpdateGroupRequest\x1a .meridian.v1.UpdateGroupResponse\"mڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$U\n" +
 	"'{stream.tenant}/{stream.stream}@{group}\x12\x05scope\x12\x13deletion_protection\x12\x0emajority_lease\x12Z\n" +
 	"\bGetGroup\x12\x1c.meridian.v1.GetGroupRequest\x1a\x1d.meridian.v1.GetGroupResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12_\n" +
@@ -2350,7 +2501,7 @@ func file_meridian_v1_groups_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_groups_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_meridian_v1_groups_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_meridian_v1_groups_proto_goTypes = []any{
 	(GroupScope)(0),             // 0: meridian.v1.GroupScope
 	(*GroupStart)(nil),          // 1: meridian.v1.GroupStart
@@ -2363,87 +2514,91 @@ var file_meridian_v1_groups_proto_goTypes = []any{
 	(*CommitResponse)(nil),      // 8: meridian.v1.CommitResponse
 	(*CreateGroupRequest)(nil),  // 9: meridian.v1.CreateGroupRequest
 	(*CreateGroupResponse)(nil), // 10: meridian.v1.CreateGroupResponse
-	(*UpdateGroupRequest)(nil),  // 11: meridian.v1.UpdateGroupRequest
-	(*UpdateGroupResponse)(nil), // 12: meridian.v1.UpdateGroupResponse
-	(*GetGroupRequest)(nil),     // 13: meridian.v1.GetGroupRequest
-	(*GetGroupResponse)(nil),    // 14: meridian.v1.GetGroupResponse
-	(*Group)(nil),               // 15: meridian.v1.Group
-	(*CommittedLane)(nil),       // 16: meridian.v1.CommittedLane
-	(*GroupMember)(nil),         // 17: meridian.v1.GroupMember
-	(*GroupPartition)(nil),      // 18: meridian.v1.GroupPartition
-	(*GroupLag)(nil),            // 19: meridian.v1.GroupLag
-	(*ListGroupsRequest)(nil),   // 20: meridian.v1.ListGroupsRequest
-	(*ListGroupsResponse)(nil),  // 21: meridian.v1.ListGroupsResponse
-	(*GroupSummary)(nil),        // 22: meridian.v1.GroupSummary
-	(*ResetGroupRequest)(nil),   // 23: meridian.v1.ResetGroupRequest
-	(*ResetGroupResponse)(nil),  // 24: meridian.v1.ResetGroupResponse
-	(*DeleteGroupRequest)(nil),  // 25: meridian.v1.DeleteGroupRequest
-	(*DeleteGroupResponse)(nil), // 26: meridian.v1.DeleteGroupResponse
-	(*Earliest)(nil),            // 27: meridian.v1.Earliest
-	(*Latest)(nil),              // 28: meridian.v1.Latest
-	(*StreamRef)(nil),           // 29: meridian.v1.StreamRef
-	(*Origin)(nil),              // 30: meridian.v1.Origin
-	(*Lane)(nil),                // 31: meridian.v1.Lane
-	(*QueueSettings)(nil),       // 32: meridian.v1.QueueSettings
-	(*QueueCounts)(nil),         // 33: meridian.v1.QueueCounts
+	(*CheckFilterRequest)(nil),  // 11: meridian.v1.CheckFilterRequest
+	(*CheckFilterResponse)(nil), // 12: meridian.v1.CheckFilterResponse
+	(*UpdateGroupRequest)(nil),  // 13: meridian.v1.UpdateGroupRequest
+	(*UpdateGroupResponse)(nil), // 14: meridian.v1.UpdateGroupResponse
+	(*GetGroupRequest)(nil),     // 15: meridian.v1.GetGroupRequest
+	(*GetGroupResponse)(nil),    // 16: meridian.v1.GetGroupResponse
+	(*Group)(nil),               // 17: meridian.v1.Group
+	(*CommittedLane)(nil),       // 18: meridian.v1.CommittedLane
+	(*GroupMember)(nil),         // 19: meridian.v1.GroupMember
+	(*GroupPartition)(nil),      // 20: meridian.v1.GroupPartition
+	(*GroupLag)(nil),            // 21: meridian.v1.GroupLag
+	(*ListGroupsRequest)(nil),   // 22: meridian.v1.ListGroupsRequest
+	(*ListGroupsResponse)(nil),  // 23: meridian.v1.ListGroupsResponse
+	(*GroupSummary)(nil),        // 24: meridian.v1.GroupSummary
+	(*ResetGroupRequest)(nil),   // 25: meridian.v1.ResetGroupRequest
+	(*ResetGroupResponse)(nil),  // 26: meridian.v1.ResetGroupResponse
+	(*DeleteGroupRequest)(nil),  // 27: meridian.v1.DeleteGroupRequest
+	(*DeleteGroupResponse)(nil), // 28: meridian.v1.DeleteGroupResponse
+	(*Earliest)(nil),            // 29: meridian.v1.Earliest
+	(*Latest)(nil),              // 30: meridian.v1.Latest
+	(*StreamRef)(nil),           // 31: meridian.v1.StreamRef
+	(*Origin)(nil),              // 32: meridian.v1.Origin
+	(*Lane)(nil),                // 33: meridian.v1.Lane
+	(*QueueSettings)(nil),       // 34: meridian.v1.QueueSettings
+	(*QueueCounts)(nil),         // 35: meridian.v1.QueueCounts
 }
 var file_meridian_v1_groups_proto_depIdxs = []int32{
-	27, // 0: meridian.v1.GroupStart.earliest:type_name -> meridian.v1.Earliest
-	28, // 1: meridian.v1.GroupStart.latest:type_name -> meridian.v1.Latest
-	29, // 2: meridian.v1.HeartbeatRequest.stream:type_name -> meridian.v1.StreamRef
+	29, // 0: meridian.v1.GroupStart.earliest:type_name -> meridian.v1.Earliest
+	30, // 1: meridian.v1.GroupStart.latest:type_name -> meridian.v1.Latest
+	31, // 2: meridian.v1.HeartbeatRequest.stream:type_name -> meridian.v1.StreamRef
 	2,  // 3: meridian.v1.HeartbeatRequest.holds:type_name -> meridian.v1.HeldPartition
 	1,  // 4: meridian.v1.HeartbeatRequest.start:type_name -> meridian.v1.GroupStart
 	0,  // 5: meridian.v1.HeartbeatRequest.scope:type_name -> meridian.v1.GroupScope
-	30, // 6: meridian.v1.HeartbeatRequest.subscribed_origins:type_name -> meridian.v1.Origin
+	32, // 6: meridian.v1.HeartbeatRequest.subscribed_origins:type_name -> meridian.v1.Origin
 	4,  // 7: meridian.v1.HeartbeatResponse.partitions:type_name -> meridian.v1.AssignedPartition
-	29, // 8: meridian.v1.CommitRequest.stream:type_name -> meridian.v1.StreamRef
+	31, // 8: meridian.v1.CommitRequest.stream:type_name -> meridian.v1.StreamRef
 	2,  // 9: meridian.v1.CommitRequest.holds:type_name -> meridian.v1.HeldPartition
 	7,  // 10: meridian.v1.CommitRequest.notes:type_name -> meridian.v1.LaneNote
-	31, // 11: meridian.v1.LaneNote.lane:type_name -> meridian.v1.Lane
-	29, // 12: meridian.v1.CreateGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	33, // 11: meridian.v1.LaneNote.lane:type_name -> meridian.v1.Lane
+	31, // 12: meridian.v1.CreateGroupRequest.stream:type_name -> meridian.v1.StreamRef
 	1,  // 13: meridian.v1.CreateGroupRequest.start:type_name -> meridian.v1.GroupStart
 	0,  // 14: meridian.v1.CreateGroupRequest.scope:type_name -> meridian.v1.GroupScope
-	15, // 15: meridian.v1.CreateGroupResponse.group:type_name -> meridian.v1.Group
-	29, // 16: meridian.v1.UpdateGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	17, // 15: meridian.v1.CreateGroupResponse.group:type_name -> meridian.v1.Group
+	31, // 16: meridian.v1.UpdateGroupRequest.stream:type_name -> meridian.v1.StreamRef
 	0,  // 17: meridian.v1.UpdateGroupRequest.scope:type_name -> meridian.v1.GroupScope
-	29, // 18: meridian.v1.GetGroupRequest.stream:type_name -> meridian.v1.StreamRef
-	15, // 19: meridian.v1.GetGroupResponse.group:type_name -> meridian.v1.Group
-	29, // 20: meridian.v1.Group.stream:type_name -> meridian.v1.StreamRef
+	31, // 18: meridian.v1.GetGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	17, // 19: meridian.v1.GetGroupResponse.group:type_name -> meridian.v1.Group
+	31, // 20: meridian.v1.Group.stream:type_name -> meridian.v1.StreamRef
 	0,  // 21: meridian.v1.Group.scope:type_name -> meridian.v1.GroupScope
-	17, // 22: meridian.v1.Group.members:type_name -> meridian.v1.GroupMember
-	18, // 23: meridian.v1.Group.partitions:type_name -> meridian.v1.GroupPartition
-	19, // 24: meridian.v1.Group.lag:type_name -> meridian.v1.GroupLag
-	32, // 25: meridian.v1.Group.queue:type_name -> meridian.v1.QueueSettings
-	33, // 26: meridian.v1.Group.queue_counts:type_name -> meridian.v1.QueueCounts
-	16, // 27: meridian.v1.Group.committed:type_name -> meridian.v1.CommittedLane
-	30, // 28: meridian.v1.Group.subscribed_origins:type_name -> meridian.v1.Origin
-	31, // 29: meridian.v1.CommittedLane.lane:type_name -> meridian.v1.Lane
-	19, // 30: meridian.v1.GroupPartition.lag:type_name -> meridian.v1.GroupLag
-	29, // 31: meridian.v1.ListGroupsRequest.stream:type_name -> meridian.v1.StreamRef
-	22, // 32: meridian.v1.ListGroupsResponse.groups:type_name -> meridian.v1.GroupSummary
-	29, // 33: meridian.v1.GroupSummary.stream:type_name -> meridian.v1.StreamRef
+	19, // 22: meridian.v1.Group.members:type_name -> meridian.v1.GroupMember
+	20, // 23: meridian.v1.Group.partitions:type_name -> meridian.v1.GroupPartition
+	21, // 24: meridian.v1.Group.lag:type_name -> meridian.v1.GroupLag
+	34, // 25: meridian.v1.Group.queue:type_name -> meridian.v1.QueueSettings
+	35, // 26: meridian.v1.Group.queue_counts:type_name -> meridian.v1.QueueCounts
+	18, // 27: meridian.v1.Group.committed:type_name -> meridian.v1.CommittedLane
+	32, // 28: meridian.v1.Group.subscribed_origins:type_name -> meridian.v1.Origin
+	33, // 29: meridian.v1.CommittedLane.lane:type_name -> meridian.v1.Lane
+	21, // 30: meridian.v1.GroupPartition.lag:type_name -> meridian.v1.GroupLag
+	31, // 31: meridian.v1.ListGroupsRequest.stream:type_name -> meridian.v1.StreamRef
+	24, // 32: meridian.v1.ListGroupsResponse.groups:type_name -> meridian.v1.GroupSummary
+	31, // 33: meridian.v1.GroupSummary.stream:type_name -> meridian.v1.StreamRef
 	0,  // 34: meridian.v1.GroupSummary.scope:type_name -> meridian.v1.GroupScope
-	29, // 35: meridian.v1.ResetGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	31, // 35: meridian.v1.ResetGroupRequest.stream:type_name -> meridian.v1.StreamRef
 	1,  // 36: meridian.v1.ResetGroupRequest.to:type_name -> meridian.v1.GroupStart
-	29, // 37: meridian.v1.DeleteGroupRequest.stream:type_name -> meridian.v1.StreamRef
+	31, // 37: meridian.v1.DeleteGroupRequest.stream:type_name -> meridian.v1.StreamRef
 	3,  // 38: meridian.v1.GroupService.Heartbeat:input_type -> meridian.v1.HeartbeatRequest
 	6,  // 39: meridian.v1.GroupService.Commit:input_type -> meridian.v1.CommitRequest
 	9,  // 40: meridian.v1.GroupService.CreateGroup:input_type -> meridian.v1.CreateGroupRequest
-	11, // 41: meridian.v1.GroupService.UpdateGroup:input_type -> meridian.v1.UpdateGroupRequest
-	13, // 42: meridian.v1.GroupService.GetGroup:input_type -> meridian.v1.GetGroupRequest
-	20, // 43: meridian.v1.GroupService.ListGroups:input_type -> meridian.v1.ListGroupsRequest
-	23, // 44: meridian.v1.GroupService.ResetGroup:input_type -> meridian.v1.ResetGroupRequest
-	25, // 45: meridian.v1.GroupService.DeleteGroup:input_type -> meridian.v1.DeleteGroupRequest
-	5,  // 46: meridian.v1.GroupService.Heartbeat:output_type -> meridian.v1.HeartbeatResponse
-	8,  // 47: meridian.v1.GroupService.Commit:output_type -> meridian.v1.CommitResponse
-	10, // 48: meridian.v1.GroupService.CreateGroup:output_type -> meridian.v1.CreateGroupResponse
-	12, // 49: meridian.v1.GroupService.UpdateGroup:output_type -> meridian.v1.UpdateGroupResponse
-	14, // 50: meridian.v1.GroupService.GetGroup:output_type -> meridian.v1.GetGroupResponse
-	21, // 51: meridian.v1.GroupService.ListGroups:output_type -> meridian.v1.ListGroupsResponse
-	24, // 52: meridian.v1.GroupService.ResetGroup:output_type -> meridian.v1.ResetGroupResponse
-	26, // 53: meridian.v1.GroupService.DeleteGroup:output_type -> meridian.v1.DeleteGroupResponse
-	46, // [46:54] is the sub-list for method output_type
-	38, // [38:46] is the sub-list for method input_type
+	11, // 41: meridian.v1.GroupService.CheckFilter:input_type -> meridian.v1.CheckFilterRequest
+	13, // 42: meridian.v1.GroupService.UpdateGroup:input_type -> meridian.v1.UpdateGroupRequest
+	15, // 43: meridian.v1.GroupService.GetGroup:input_type -> meridian.v1.GetGroupRequest
+	22, // 44: meridian.v1.GroupService.ListGroups:input_type -> meridian.v1.ListGroupsRequest
+	25, // 45: meridian.v1.GroupService.ResetGroup:input_type -> meridian.v1.ResetGroupRequest
+	27, // 46: meridian.v1.GroupService.DeleteGroup:input_type -> meridian.v1.DeleteGroupRequest
+	5,  // 47: meridian.v1.GroupService.Heartbeat:output_type -> meridian.v1.HeartbeatResponse
+	8,  // 48: meridian.v1.GroupService.Commit:output_type -> meridian.v1.CommitResponse
+	10, // 49: meridian.v1.GroupService.CreateGroup:output_type -> meridian.v1.CreateGroupResponse
+	12, // 50: meridian.v1.GroupService.CheckFilter:output_type -> meridian.v1.CheckFilterResponse
+	14, // 51: meridian.v1.GroupService.UpdateGroup:output_type -> meridian.v1.UpdateGroupResponse
+	16, // 52: meridian.v1.GroupService.GetGroup:output_type -> meridian.v1.GetGroupResponse
+	23, // 53: meridian.v1.GroupService.ListGroups:output_type -> meridian.v1.ListGroupsResponse
+	26, // 54: meridian.v1.GroupService.ResetGroup:output_type -> meridian.v1.ResetGroupResponse
+	28, // 55: meridian.v1.GroupService.DeleteGroup:output_type -> meridian.v1.DeleteGroupResponse
+	47, // [47:56] is the sub-list for method output_type
+	38, // [38:47] is the sub-list for method input_type
 	38, // [38:38] is the sub-list for extension type_name
 	38, // [38:38] is the sub-list for extension extendee
 	0,  // [0:38] is the sub-list for field type_name
@@ -2463,15 +2618,15 @@ func file_meridian_v1_groups_proto_init() {
 		(*GroupStart_TimeMs)(nil),
 		(*GroupStart_Cursor)(nil),
 	}
-	file_meridian_v1_groups_proto_msgTypes[10].OneofWrappers = []any{}
-	file_meridian_v1_groups_proto_msgTypes[18].OneofWrappers = []any{}
+	file_meridian_v1_groups_proto_msgTypes[12].OneofWrappers = []any{}
+	file_meridian_v1_groups_proto_msgTypes[20].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_groups_proto_rawDesc), len(file_meridian_v1_groups_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   26,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

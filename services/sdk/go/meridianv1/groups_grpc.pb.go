@@ -25,6 +25,7 @@ const (
 	GroupService_Heartbeat_FullMethodName   = "/meridian.v1.GroupService/Heartbeat"
 	GroupService_Commit_FullMethodName      = "/meridian.v1.GroupService/Commit"
 	GroupService_CreateGroup_FullMethodName = "/meridian.v1.GroupService/CreateGroup"
+	GroupService_CheckFilter_FullMethodName = "/meridian.v1.GroupService/CheckFilter"
 	GroupService_UpdateGroup_FullMethodName = "/meridian.v1.GroupService/UpdateGroup"
 	GroupService_GetGroup_FullMethodName    = "/meridian.v1.GroupService/GetGroup"
 	GroupService_ListGroups_FullMethodName  = "/meridian.v1.GroupService/ListGroups"
@@ -53,8 +54,13 @@ type GroupServiceClient interface {
 	//
 	// Fails with GROUP_EXISTS if the name is used by a work queue or by a group with a different scope.
 	CreateGroup(ctx context.Context, in *CreateGroupRequest, opts ...grpc.CallOption) (*CreateGroupResponse, error)
-	// Makes this region's group or work queue global, or changes its deletion protection or majority lease. A group that
-	// becomes global keeps its positions and members, and this region remains active.
+	// Validates a filter expression (see `SubscribeStart.filter`). Call it before you give a group or a work queue a
+	// filter: nodes before 0.4.0 return UNIMPLEMENTED here, but ignore the filter in other requests.
+	//
+	// Fails with INVALID_ARGUMENT if the expression is invalid, and with CATALOG_REFUSED below feature level 14.
+	CheckFilter(ctx context.Context, in *CheckFilterRequest, opts ...grpc.CallOption) (*CheckFilterResponse, error)
+	// Makes this region's group or work queue global, or changes its filter, deletion protection or majority lease. A group
+	// that becomes global keeps its positions and members, and this region remains active.
 	//
 	// Fails with GROUP_EXISTS if another region has its own group of that name, and with INVALID_ARGUMENT on an attempt
 	// to make a global group regional. Change the settings of a global group in its active region; other
@@ -104,6 +110,16 @@ func (c *groupServiceClient) CreateGroup(ctx context.Context, in *CreateGroupReq
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CreateGroupResponse)
 	err := c.cc.Invoke(ctx, GroupService_CreateGroup_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *groupServiceClient) CheckFilter(ctx context.Context, in *CheckFilterRequest, opts ...grpc.CallOption) (*CheckFilterResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckFilterResponse)
+	err := c.cc.Invoke(ctx, GroupService_CheckFilter_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -181,8 +197,13 @@ type GroupServiceServer interface {
 	//
 	// Fails with GROUP_EXISTS if the name is used by a work queue or by a group with a different scope.
 	CreateGroup(context.Context, *CreateGroupRequest) (*CreateGroupResponse, error)
-	// Makes this region's group or work queue global, or changes its deletion protection or majority lease. A group that
-	// becomes global keeps its positions and members, and this region remains active.
+	// Validates a filter expression (see `SubscribeStart.filter`). Call it before you give a group or a work queue a
+	// filter: nodes before 0.4.0 return UNIMPLEMENTED here, but ignore the filter in other requests.
+	//
+	// Fails with INVALID_ARGUMENT if the expression is invalid, and with CATALOG_REFUSED below feature level 14.
+	CheckFilter(context.Context, *CheckFilterRequest) (*CheckFilterResponse, error)
+	// Makes this region's group or work queue global, or changes its filter, deletion protection or majority lease. A group
+	// that becomes global keeps its positions and members, and this region remains active.
 	//
 	// Fails with GROUP_EXISTS if another region has its own group of that name, and with INVALID_ARGUMENT on an attempt
 	// to make a global group regional. Change the settings of a global group in its active region; other
@@ -216,6 +237,9 @@ func (UnimplementedGroupServiceServer) Commit(context.Context, *CommitRequest) (
 }
 func (UnimplementedGroupServiceServer) CreateGroup(context.Context, *CreateGroupRequest) (*CreateGroupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateGroup not implemented")
+}
+func (UnimplementedGroupServiceServer) CheckFilter(context.Context, *CheckFilterRequest) (*CheckFilterResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckFilter not implemented")
 }
 func (UnimplementedGroupServiceServer) UpdateGroup(context.Context, *UpdateGroupRequest) (*UpdateGroupResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method UpdateGroup not implemented")
@@ -303,6 +327,24 @@ func _GroupService_CreateGroup_Handler(srv interface{}, ctx context.Context, dec
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(GroupServiceServer).CreateGroup(ctx, req.(*CreateGroupRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _GroupService_CheckFilter_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckFilterRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(GroupServiceServer).CheckFilter(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: GroupService_CheckFilter_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(GroupServiceServer).CheckFilter(ctx, req.(*CheckFilterRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -415,6 +457,10 @@ var GroupService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreateGroup",
 			Handler:    _GroupService_CreateGroup_Handler,
+		},
+		{
+			MethodName: "CheckFilter",
+			Handler:    _GroupService_CheckFilter_Handler,
 		},
 		{
 			MethodName: "UpdateGroup",

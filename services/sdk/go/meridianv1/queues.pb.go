@@ -32,7 +32,7 @@ const (
 	GetQueuedEventResponse_STATE_WAITING GetQueuedEventResponse_State = 1
 	// The event is leased to `worker`.
 	GetQueuedEventResponse_STATE_LEASED GetQueuedEventResponse_State = 2
-	// The event is waiting until `until_ms`, for a retry or for the queue's delivery delay.
+	// The event is waiting until `until_ms`, for a retry, for the queue's delay or for its own delivery time.
 	GetQueuedEventResponse_STATE_DELAYED GetQueuedEventResponse_State = 3
 	// The event is blocked by an earlier event with the same key, identified by `behind`.
 	GetQueuedEventResponse_STATE_BEHIND_KEY GetQueuedEventResponse_State = 4
@@ -208,7 +208,9 @@ type PutQueueRequest struct {
 	// Cursor at which a new queue starts. Defaults to the earliest event.
 	StartCursor []byte `protobuf:"bytes,4,opt,name=start_cursor,json=startCursor,proto3,oneof" json:"start_cursor,omitempty"`
 	// If true, a new queue starts at the current end of the stream.
-	StartLatest   bool `protobuf:"varint,5,opt,name=start_latest,json=startLatest,proto3" json:"start_latest,omitempty"`
+	StartLatest bool `protobuf:"varint,5,opt,name=start_latest,json=startLatest,proto3" json:"start_latest,omitempty"`
+	// See `UpdateGroupRequest.filter`. An event on which it cannot be evaluated moves to the dead-letter queue.
+	Filter        *string `protobuf:"bytes,6,opt,name=filter,proto3,oneof" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -278,13 +280,22 @@ func (x *PutQueueRequest) GetStartLatest() bool {
 	return false
 }
 
+func (x *PutQueueRequest) GetFilter() string {
+	if x != nil && x.Filter != nil {
+		return *x.Filter
+	}
+	return ""
+}
+
 // Response message for `PutQueue`.
 type PutQueueResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The settings in effect.
 	Settings *QueueSettings `protobuf:"bytes,1,opt,name=settings,proto3" json:"settings,omitempty"`
 	// True if the queue already existed.
-	Existed       bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
+	Existed bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
+	// The filter in effect.
+	Filter        string `protobuf:"bytes,3,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -331,6 +342,13 @@ func (x *PutQueueResponse) GetExisted() bool {
 		return x.Existed
 	}
 	return false
+}
+
+func (x *PutQueueResponse) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
 }
 
 // Request message for `Receive`.
@@ -1152,6 +1170,177 @@ func (x *GetQueuedEventResponse) GetBehindLane() *Lane {
 	return nil
 }
 
+// Request message for `ListScheduledEvents`.
+type ListScheduledEventsRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Name of the queue.
+	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
+	// Maximum number of events, up to 1,000. 0 means 100.
+	Limit         uint32 `protobuf:"varint,3,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListScheduledEventsRequest) Reset() {
+	*x = ListScheduledEventsRequest{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListScheduledEventsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListScheduledEventsRequest) ProtoMessage() {}
+
+func (x *ListScheduledEventsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListScheduledEventsRequest.ProtoReflect.Descriptor instead.
+func (*ListScheduledEventsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *ListScheduledEventsRequest) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *ListScheduledEventsRequest) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
+func (x *ListScheduledEventsRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+// Response message for `ListScheduledEvents`.
+type ListScheduledEventsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Events        []*ScheduledEvent      `protobuf:"bytes,1,rep,name=events,proto3" json:"events,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListScheduledEventsResponse) Reset() {
+	*x = ListScheduledEventsResponse{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListScheduledEventsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListScheduledEventsResponse) ProtoMessage() {}
+
+func (x *ListScheduledEventsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListScheduledEventsResponse.ProtoReflect.Descriptor instead.
+func (*ListScheduledEventsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ListScheduledEventsResponse) GetEvents() []*ScheduledEvent {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
+// An event that is waiting for its own delivery time.
+type ScheduledEvent struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Lane   *Lane                  `protobuf:"bytes,1,opt,name=lane,proto3" json:"lane,omitempty"`
+	Offset uint64                 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	// Delivery time, in milliseconds since the Unix epoch. In a key-ordered queue, it is later than that of every earlier
+	// event with the same key.
+	DeliverAtMs   uint64 `protobuf:"varint,3,opt,name=deliver_at_ms,json=deliverAtMs,proto3" json:"deliver_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ScheduledEvent) Reset() {
+	*x = ScheduledEvent{}
+	mi := &file_meridian_v1_queues_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ScheduledEvent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ScheduledEvent) ProtoMessage() {}
+
+func (x *ScheduledEvent) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_queues_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ScheduledEvent.ProtoReflect.Descriptor instead.
+func (*ScheduledEvent) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ScheduledEvent) GetLane() *Lane {
+	if x != nil {
+		return x.Lane
+	}
+	return nil
+}
+
+func (x *ScheduledEvent) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *ScheduledEvent) GetDeliverAtMs() uint64 {
+	if x != nil {
+		return x.DeliverAtMs
+	}
+	return 0
+}
+
 // Request message for `Redrive`.
 type RedriveRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -1170,7 +1359,7 @@ type RedriveRequest struct {
 
 func (x *RedriveRequest) Reset() {
 	*x = RedriveRequest{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[13]
+	mi := &file_meridian_v1_queues_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1371,7 @@ func (x *RedriveRequest) String() string {
 func (*RedriveRequest) ProtoMessage() {}
 
 func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[13]
+	mi := &file_meridian_v1_queues_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1384,7 @@ func (x *RedriveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveRequest.ProtoReflect.Descriptor instead.
 func (*RedriveRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RedriveRequest) GetStream() *StreamRef {
@@ -1240,7 +1429,7 @@ type RedriveResponse struct {
 
 func (x *RedriveResponse) Reset() {
 	*x = RedriveResponse{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[14]
+	mi := &file_meridian_v1_queues_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1252,7 +1441,7 @@ func (x *RedriveResponse) String() string {
 func (*RedriveResponse) ProtoMessage() {}
 
 func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[14]
+	mi := &file_meridian_v1_queues_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1265,7 +1454,7 @@ func (x *RedriveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedriveResponse.ProtoReflect.Descriptor instead.
 func (*RedriveResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *RedriveResponse) GetRedriven() uint32 {
@@ -1300,14 +1489,20 @@ type QueueCounts struct {
 	Lost uint64 `protobuf:"varint,6,opt,name=lost,proto3" json:"lost,omitempty"`
 	// Events that retention or a trim deleted before a worker processed them, since the queue was created or reset. On a
 	// stream with transactions this is an upper bound, because it includes deleted markers and aborted events.
-	Dropped       uint64 `protobuf:"varint,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	Dropped uint64 `protobuf:"varint,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// Events that are waiting for their own delivery time or, in a key-ordered queue, for that of an earlier event with the
+	// same key. They are not included in `delayed`, and do not count as lag.
+	Scheduled uint64 `protobuf:"varint,8,opt,name=scheduled,proto3" json:"scheduled,omitempty"`
+	// Events that were scheduled and are now due, but not finished. They count as lag, although they precede the queue's
+	// cursor. They are also included in the other counts or among the waiting events.
+	Due           uint64 `protobuf:"varint,9,opt,name=due,proto3" json:"due,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *QueueCounts) Reset() {
 	*x = QueueCounts{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[15]
+	mi := &file_meridian_v1_queues_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1319,7 +1514,7 @@ func (x *QueueCounts) String() string {
 func (*QueueCounts) ProtoMessage() {}
 
 func (x *QueueCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[15]
+	mi := &file_meridian_v1_queues_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1332,7 +1527,7 @@ func (x *QueueCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use QueueCounts.ProtoReflect.Descriptor instead.
 func (*QueueCounts) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *QueueCounts) GetLeased() uint64 {
@@ -1384,6 +1579,20 @@ func (x *QueueCounts) GetDropped() uint64 {
 	return 0
 }
 
+func (x *QueueCounts) GetScheduled() uint64 {
+	if x != nil {
+		return x.Scheduled
+	}
+	return 0
+}
+
+func (x *QueueCounts) GetDue() uint64 {
+	if x != nil {
+		return x.Due
+	}
+	return 0
+}
+
 // The settings with which a Kafka share group creates a queue for each stream that it subscribes to.
 type ShareGroupSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1399,7 +1608,7 @@ type ShareGroupSettings struct {
 
 func (x *ShareGroupSettings) Reset() {
 	*x = ShareGroupSettings{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[16]
+	mi := &file_meridian_v1_queues_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1411,7 +1620,7 @@ func (x *ShareGroupSettings) String() string {
 func (*ShareGroupSettings) ProtoMessage() {}
 
 func (x *ShareGroupSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[16]
+	mi := &file_meridian_v1_queues_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1424,7 +1633,7 @@ func (x *ShareGroupSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareGroupSettings.ProtoReflect.Descriptor instead.
 func (*ShareGroupSettings) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ShareGroupSettings) GetGroup() string {
@@ -1461,7 +1670,7 @@ type PutShareGroupSettingsRequest struct {
 
 func (x *PutShareGroupSettingsRequest) Reset() {
 	*x = PutShareGroupSettingsRequest{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[17]
+	mi := &file_meridian_v1_queues_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1473,7 +1682,7 @@ func (x *PutShareGroupSettingsRequest) String() string {
 func (*PutShareGroupSettingsRequest) ProtoMessage() {}
 
 func (x *PutShareGroupSettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[17]
+	mi := &file_meridian_v1_queues_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1486,7 +1695,7 @@ func (x *PutShareGroupSettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutShareGroupSettingsRequest.ProtoReflect.Descriptor instead.
 func (*PutShareGroupSettingsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PutShareGroupSettingsRequest) GetTenant() string {
@@ -1514,7 +1723,7 @@ type PutShareGroupSettingsResponse struct {
 
 func (x *PutShareGroupSettingsResponse) Reset() {
 	*x = PutShareGroupSettingsResponse{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[18]
+	mi := &file_meridian_v1_queues_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1526,7 +1735,7 @@ func (x *PutShareGroupSettingsResponse) String() string {
 func (*PutShareGroupSettingsResponse) ProtoMessage() {}
 
 func (x *PutShareGroupSettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[18]
+	mi := &file_meridian_v1_queues_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1539,7 +1748,7 @@ func (x *PutShareGroupSettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutShareGroupSettingsResponse.ProtoReflect.Descriptor instead.
 func (*PutShareGroupSettingsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PutShareGroupSettingsResponse) GetChanged() bool {
@@ -1562,7 +1771,7 @@ type ListShareGroupSettingsRequest struct {
 
 func (x *ListShareGroupSettingsRequest) Reset() {
 	*x = ListShareGroupSettingsRequest{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[19]
+	mi := &file_meridian_v1_queues_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1574,7 +1783,7 @@ func (x *ListShareGroupSettingsRequest) String() string {
 func (*ListShareGroupSettingsRequest) ProtoMessage() {}
 
 func (x *ListShareGroupSettingsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[19]
+	mi := &file_meridian_v1_queues_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1587,7 +1796,7 @@ func (x *ListShareGroupSettingsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShareGroupSettingsRequest.ProtoReflect.Descriptor instead.
 func (*ListShareGroupSettingsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListShareGroupSettingsRequest) GetTenant() string {
@@ -1615,7 +1824,7 @@ type ListShareGroupSettingsResponse struct {
 
 func (x *ListShareGroupSettingsResponse) Reset() {
 	*x = ListShareGroupSettingsResponse{}
-	mi := &file_meridian_v1_queues_proto_msgTypes[20]
+	mi := &file_meridian_v1_queues_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1627,7 +1836,7 @@ func (x *ListShareGroupSettingsResponse) String() string {
 func (*ListShareGroupSettingsResponse) ProtoMessage() {}
 
 func (x *ListShareGroupSettingsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_queues_proto_msgTypes[20]
+	mi := &file_meridian_v1_queues_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1640,7 +1849,7 @@ func (x *ListShareGroupSettingsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListShareGroupSettingsResponse.ProtoReflect.Descriptor instead.
 func (*ListShareGroupSettingsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_queues_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListShareGroupSettingsResponse) GetSettings() []*ShareGroupSettings {
@@ -1661,17 +1870,20 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\fdead_letters\x18\x03 \x01(\tR\vdeadLetters\x12$\n" +
 	"\x0eordered_by_key\x18\x04 \x01(\bR\forderedByKey\x12$\n" +
 	"\x0eretry_after_ms\x18\x05 \x01(\x04R\fretryAfterMs\x12\x19\n" +
-	"\bdelay_ms\x18\x06 \x01(\x04R\adelayMs\"\xeb\x01\n" +
+	"\bdelay_ms\x18\x06 \x01(\x04R\adelayMs\"\x93\x02\n" +
 	"\x0fPutQueueRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x126\n" +
 	"\bsettings\x18\x03 \x01(\v2\x1a.meridian.v1.QueueSettingsR\bsettings\x12&\n" +
 	"\fstart_cursor\x18\x04 \x01(\fH\x00R\vstartCursor\x88\x01\x01\x12!\n" +
-	"\fstart_latest\x18\x05 \x01(\bR\vstartLatestB\x0f\n" +
-	"\r_start_cursor\"d\n" +
+	"\fstart_latest\x18\x05 \x01(\bR\vstartLatest\x12\x1b\n" +
+	"\x06filter\x18\x06 \x01(\tH\x01R\x06filter\x88\x01\x01B\x0f\n" +
+	"\r_start_cursorB\t\n" +
+	"\a_filter\"|\n" +
 	"\x10PutQueueResponse\x126\n" +
 	"\bsettings\x18\x01 \x01(\v2\x1a.meridian.v1.QueueSettingsR\bsettings\x12\x18\n" +
-	"\aexisted\x18\x02 \x01(\bR\aexisted\"\xdb\x02\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\x12\x16\n" +
+	"\x06filter\x18\x03 \x01(\tR\x06filter\"\xdb\x02\n" +
 	"\x0eReceiveRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -1748,7 +1960,17 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x18STATE_BEHIND_TRANSACTION\x10\b\x12\x0e\n" +
 	"\n" +
 	"STATE_LOST\x10\tB\t\n" +
-	"\a_behind\"\x8e\x01\n" +
+	"\a_behind\"x\n" +
+	"\x1aListScheduledEventsRequest\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\x12\x14\n" +
+	"\x05limit\x18\x03 \x01(\rR\x05limit\"R\n" +
+	"\x1bListScheduledEventsResponse\x123\n" +
+	"\x06events\x18\x01 \x03(\v2\x1b.meridian.v1.ScheduledEventR\x06events\"s\n" +
+	"\x0eScheduledEvent\x12%\n" +
+	"\x04lane\x18\x01 \x01(\v2\x11.meridian.v1.LaneR\x04lane\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\"\n" +
+	"\rdeliver_at_ms\x18\x03 \x01(\x04R\vdeliverAtMs\"\x8e\x01\n" +
 	"\x0eRedriveRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1d\n" +
@@ -1757,7 +1979,7 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\acall_id\x18\x04 \x01(\fR\x06callId\"A\n" +
 	"\x0fRedriveResponse\x12\x1a\n" +
 	"\bredriven\x18\x01 \x01(\rR\bredriven\x12\x12\n" +
-	"\x04gone\x18\x02 \x01(\rR\x04gone\"\xbe\x01\n" +
+	"\x04gone\x18\x02 \x01(\rR\x04gone\"\xee\x01\n" +
 	"\vQueueCounts\x12\x16\n" +
 	"\x06leased\x18\x01 \x01(\x04R\x06leased\x12\x18\n" +
 	"\adelayed\x18\x02 \x01(\x04R\adelayed\x12\x1f\n" +
@@ -1766,7 +1988,9 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x04dead\x18\x04 \x01(\x04R\x04dead\x12\x1a\n" +
 	"\bredriven\x18\x05 \x01(\x04R\bredriven\x12\x12\n" +
 	"\x04lost\x18\x06 \x01(\x04R\x04lost\x12\x18\n" +
-	"\adropped\x18\a \x01(\x04R\adropped\"b\n" +
+	"\adropped\x18\a \x01(\x04R\adropped\x12\x1c\n" +
+	"\tscheduled\x18\b \x01(\x04R\tscheduled\x12\x10\n" +
+	"\x03due\x18\t \x01(\x04R\x03due\"b\n" +
 	"\x12ShareGroupSettings\x12\x14\n" +
 	"\x05group\x18\x01 \x01(\tR\x05group\x12\x19\n" +
 	"\blease_ms\x18\x02 \x01(\x04R\aleaseMs\x12\x1b\n" +
@@ -1780,13 +2004,14 @@ const file_meridian_v1_queues_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"]\n" +
 	"\x1eListShareGroupSettingsResponse\x12;\n" +
-	"\bsettings\x18\x01 \x03(\v2\x1f.meridian.v1.ShareGroupSettingsR\bsettings2\xc8\a\n" +
+	"\bsettings\x18\x01 \x03(\v2\x1f.meridian.v1.ShareGroupSettingsR\bsettings2\xc5\b\n" +
 	"\fQueueService\x12\x94\x01\n" +
 	"\bPutQueue\x12\x1c.meridian.v1.PutQueueRequest\x1a\x1d.meridian.v1.PutQueueResponse\"Kڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$3\n" +
 	"'{stream.tenant}/{stream.stream}@{group}\x12\bsettings\x12Z\n" +
 	"\aReceive\x12\x1b.meridian.v1.ReceiveRequest\x1a\x1c.meridian.v1.ReceiveResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12W\n" +
 	"\x06Settle\x12\x1a.meridian.v1.SettleRequest\x1a\x1b.meridian.v1.SettleResponse\"\x14ڑ$\x10\x12\aconsume\x1a\x05group\x12l\n" +
-	"\x0eGetQueuedEvent\x12\".meridian.v1.GetQueuedEventRequest\x1a#.meridian.v1.GetQueuedEventResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12\x93\x01\n" +
+	"\x0eGetQueuedEvent\x12\".meridian.v1.GetQueuedEventRequest\x1a#.meridian.v1.GetQueuedEventResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12{\n" +
+	"\x13ListScheduledEvents\x12'.meridian.v1.ListScheduledEventsRequest\x1a(.meridian.v1.ListScheduledEventsResponse\"\x11ڑ$\r\x12\x04view\x1a\x05group\x12\x93\x01\n" +
 	"\aRedrive\x12\x1b.meridian.v1.RedriveRequest\x1a\x1c.meridian.v1.RedriveResponse\"Mڑ$\x10\x12\aconsume\x1a\x05group\xe2\x91$5\n" +
 	"'{stream.tenant}/{stream.stream}@{group}\x12\n" +
 	"max_events\x12\xe1\x01\n" +
@@ -1808,7 +2033,7 @@ func file_meridian_v1_queues_proto_rawDescGZIP() []byte {
 }
 
 var file_meridian_v1_queues_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_meridian_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_meridian_v1_queues_proto_goTypes = []any{
 	(GetQueuedEventResponse_State)(0),      // 0: meridian.v1.GetQueuedEventResponse.State
 	(*QueueSettings)(nil),                  // 1: meridian.v1.QueueSettings
@@ -1824,61 +2049,69 @@ var file_meridian_v1_queues_proto_goTypes = []any{
 	(*SettledLease)(nil),                   // 11: meridian.v1.SettledLease
 	(*GetQueuedEventRequest)(nil),          // 12: meridian.v1.GetQueuedEventRequest
 	(*GetQueuedEventResponse)(nil),         // 13: meridian.v1.GetQueuedEventResponse
-	(*RedriveRequest)(nil),                 // 14: meridian.v1.RedriveRequest
-	(*RedriveResponse)(nil),                // 15: meridian.v1.RedriveResponse
-	(*QueueCounts)(nil),                    // 16: meridian.v1.QueueCounts
-	(*ShareGroupSettings)(nil),             // 17: meridian.v1.ShareGroupSettings
-	(*PutShareGroupSettingsRequest)(nil),   // 18: meridian.v1.PutShareGroupSettingsRequest
-	(*PutShareGroupSettingsResponse)(nil),  // 19: meridian.v1.PutShareGroupSettingsResponse
-	(*ListShareGroupSettingsRequest)(nil),  // 20: meridian.v1.ListShareGroupSettingsRequest
-	(*ListShareGroupSettingsResponse)(nil), // 21: meridian.v1.ListShareGroupSettingsResponse
-	(*StreamRef)(nil),                      // 22: meridian.v1.StreamRef
-	(*Lane)(nil),                           // 23: meridian.v1.Lane
-	(*StalledTransaction)(nil),             // 24: meridian.v1.StalledTransaction
-	(*StoredEvent)(nil),                    // 25: meridian.v1.StoredEvent
-	(*Error)(nil),                          // 26: meridian.v1.Error
+	(*ListScheduledEventsRequest)(nil),     // 14: meridian.v1.ListScheduledEventsRequest
+	(*ListScheduledEventsResponse)(nil),    // 15: meridian.v1.ListScheduledEventsResponse
+	(*ScheduledEvent)(nil),                 // 16: meridian.v1.ScheduledEvent
+	(*RedriveRequest)(nil),                 // 17: meridian.v1.RedriveRequest
+	(*RedriveResponse)(nil),                // 18: meridian.v1.RedriveResponse
+	(*QueueCounts)(nil),                    // 19: meridian.v1.QueueCounts
+	(*ShareGroupSettings)(nil),             // 20: meridian.v1.ShareGroupSettings
+	(*PutShareGroupSettingsRequest)(nil),   // 21: meridian.v1.PutShareGroupSettingsRequest
+	(*PutShareGroupSettingsResponse)(nil),  // 22: meridian.v1.PutShareGroupSettingsResponse
+	(*ListShareGroupSettingsRequest)(nil),  // 23: meridian.v1.ListShareGroupSettingsRequest
+	(*ListShareGroupSettingsResponse)(nil), // 24: meridian.v1.ListShareGroupSettingsResponse
+	(*StreamRef)(nil),                      // 25: meridian.v1.StreamRef
+	(*Lane)(nil),                           // 26: meridian.v1.Lane
+	(*StalledTransaction)(nil),             // 27: meridian.v1.StalledTransaction
+	(*StoredEvent)(nil),                    // 28: meridian.v1.StoredEvent
+	(*Error)(nil),                          // 29: meridian.v1.Error
 }
 var file_meridian_v1_queues_proto_depIdxs = []int32{
-	22, // 0: meridian.v1.PutQueueRequest.stream:type_name -> meridian.v1.StreamRef
+	25, // 0: meridian.v1.PutQueueRequest.stream:type_name -> meridian.v1.StreamRef
 	1,  // 1: meridian.v1.PutQueueRequest.settings:type_name -> meridian.v1.QueueSettings
 	1,  // 2: meridian.v1.PutQueueResponse.settings:type_name -> meridian.v1.QueueSettings
-	22, // 3: meridian.v1.ReceiveRequest.stream:type_name -> meridian.v1.StreamRef
-	23, // 4: meridian.v1.ReceiveRequest.lanes:type_name -> meridian.v1.Lane
+	25, // 3: meridian.v1.ReceiveRequest.stream:type_name -> meridian.v1.StreamRef
+	26, // 4: meridian.v1.ReceiveRequest.lanes:type_name -> meridian.v1.Lane
 	6,  // 5: meridian.v1.ReceiveResponse.events:type_name -> meridian.v1.LeasedEvent
-	24, // 6: meridian.v1.ReceiveResponse.stalled:type_name -> meridian.v1.StalledTransaction
-	23, // 7: meridian.v1.LeasedEvent.lane:type_name -> meridian.v1.Lane
-	25, // 8: meridian.v1.LeasedEvent.event:type_name -> meridian.v1.StoredEvent
-	22, // 9: meridian.v1.SettleRequest.stream:type_name -> meridian.v1.StreamRef
+	27, // 6: meridian.v1.ReceiveResponse.stalled:type_name -> meridian.v1.StalledTransaction
+	26, // 7: meridian.v1.LeasedEvent.lane:type_name -> meridian.v1.Lane
+	28, // 8: meridian.v1.LeasedEvent.event:type_name -> meridian.v1.StoredEvent
+	25, // 9: meridian.v1.SettleRequest.stream:type_name -> meridian.v1.StreamRef
 	8,  // 10: meridian.v1.SettleRequest.settlements:type_name -> meridian.v1.Settlement
 	9,  // 11: meridian.v1.Settlement.give_back:type_name -> meridian.v1.GiveBack
 	11, // 12: meridian.v1.SettleResponse.leases:type_name -> meridian.v1.SettledLease
-	26, // 13: meridian.v1.SettledLease.error:type_name -> meridian.v1.Error
-	22, // 14: meridian.v1.GetQueuedEventRequest.stream:type_name -> meridian.v1.StreamRef
-	23, // 15: meridian.v1.GetQueuedEventRequest.lane:type_name -> meridian.v1.Lane
+	29, // 13: meridian.v1.SettledLease.error:type_name -> meridian.v1.Error
+	25, // 14: meridian.v1.GetQueuedEventRequest.stream:type_name -> meridian.v1.StreamRef
+	26, // 15: meridian.v1.GetQueuedEventRequest.lane:type_name -> meridian.v1.Lane
 	0,  // 16: meridian.v1.GetQueuedEventResponse.state:type_name -> meridian.v1.GetQueuedEventResponse.State
-	23, // 17: meridian.v1.GetQueuedEventResponse.behind_lane:type_name -> meridian.v1.Lane
-	22, // 18: meridian.v1.RedriveRequest.stream:type_name -> meridian.v1.StreamRef
-	17, // 19: meridian.v1.PutShareGroupSettingsRequest.settings:type_name -> meridian.v1.ShareGroupSettings
-	17, // 20: meridian.v1.ListShareGroupSettingsResponse.settings:type_name -> meridian.v1.ShareGroupSettings
-	2,  // 21: meridian.v1.QueueService.PutQueue:input_type -> meridian.v1.PutQueueRequest
-	4,  // 22: meridian.v1.QueueService.Receive:input_type -> meridian.v1.ReceiveRequest
-	7,  // 23: meridian.v1.QueueService.Settle:input_type -> meridian.v1.SettleRequest
-	12, // 24: meridian.v1.QueueService.GetQueuedEvent:input_type -> meridian.v1.GetQueuedEventRequest
-	14, // 25: meridian.v1.QueueService.Redrive:input_type -> meridian.v1.RedriveRequest
-	18, // 26: meridian.v1.QueueService.PutShareGroupSettings:input_type -> meridian.v1.PutShareGroupSettingsRequest
-	20, // 27: meridian.v1.QueueService.ListShareGroupSettings:input_type -> meridian.v1.ListShareGroupSettingsRequest
-	3,  // 28: meridian.v1.QueueService.PutQueue:output_type -> meridian.v1.PutQueueResponse
-	5,  // 29: meridian.v1.QueueService.Receive:output_type -> meridian.v1.ReceiveResponse
-	10, // 30: meridian.v1.QueueService.Settle:output_type -> meridian.v1.SettleResponse
-	13, // 31: meridian.v1.QueueService.GetQueuedEvent:output_type -> meridian.v1.GetQueuedEventResponse
-	15, // 32: meridian.v1.QueueService.Redrive:output_type -> meridian.v1.RedriveResponse
-	19, // 33: meridian.v1.QueueService.PutShareGroupSettings:output_type -> meridian.v1.PutShareGroupSettingsResponse
-	21, // 34: meridian.v1.QueueService.ListShareGroupSettings:output_type -> meridian.v1.ListShareGroupSettingsResponse
-	28, // [28:35] is the sub-list for method output_type
-	21, // [21:28] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	26, // 17: meridian.v1.GetQueuedEventResponse.behind_lane:type_name -> meridian.v1.Lane
+	25, // 18: meridian.v1.ListScheduledEventsRequest.stream:type_name -> meridian.v1.StreamRef
+	16, // 19: meridian.v1.ListScheduledEventsResponse.events:type_name -> meridian.v1.ScheduledEvent
+	26, // 20: meridian.v1.ScheduledEvent.lane:type_name -> meridian.v1.Lane
+	25, // 21: meridian.v1.RedriveRequest.stream:type_name -> meridian.v1.StreamRef
+	20, // 22: meridian.v1.PutShareGroupSettingsRequest.settings:type_name -> meridian.v1.ShareGroupSettings
+	20, // 23: meridian.v1.ListShareGroupSettingsResponse.settings:type_name -> meridian.v1.ShareGroupSettings
+	2,  // 24: meridian.v1.QueueService.PutQueue:input_type -> meridian.v1.PutQueueRequest
+	4,  // 25: meridian.v1.QueueService.Receive:input_type -> meridian.v1.ReceiveRequest
+	7,  // 26: meridian.v1.QueueService.Settle:input_type -> meridian.v1.SettleRequest
+	12, // 27: meridian.v1.QueueService.GetQueuedEvent:input_type -> meridian.v1.GetQueuedEventRequest
+	14, // 28: meridian.v1.QueueService.ListScheduledEvents:input_type -> meridian.v1.ListScheduledEventsRequest
+	17, // 29: meridian.v1.QueueService.Redrive:input_type -> meridian.v1.RedriveRequest
+	21, // 30: meridian.v1.QueueService.PutShareGroupSettings:input_type -> meridian.v1.PutShareGroupSettingsRequest
+	23, // 31: meridian.v1.QueueService.ListShareGroupSettings:input_type -> meridian.v1.ListShareGroupSettingsRequest
+	3,  // 32: meridian.v1.QueueService.PutQueue:output_type -> meridian.v1.PutQueueResponse
+	5,  // 33: meridian.v1.QueueService.Receive:output_type -> meridian.v1.ReceiveResponse
+	10, // 34: meridian.v1.QueueService.Settle:output_type -> meridian.v1.SettleResponse
+	13, // 35: meridian.v1.QueueService.GetQueuedEvent:output_type -> meridian.v1.GetQueuedEventResponse
+	15, // 36: meridian.v1.QueueService.ListScheduledEvents:output_type -> meridian.v1.ListScheduledEventsResponse
+	18, // 37: meridian.v1.QueueService.Redrive:output_type -> meridian.v1.RedriveResponse
+	22, // 38: meridian.v1.QueueService.PutShareGroupSettings:output_type -> meridian.v1.PutShareGroupSettingsResponse
+	24, // 39: meridian.v1.QueueService.ListShareGroupSettings:output_type -> meridian.v1.ListShareGroupSettingsResponse
+	32, // [32:40] is the sub-list for method output_type
+	24, // [24:32] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_queues_proto_init() }
@@ -1903,7 +2136,7 @@ func file_meridian_v1_queues_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_queues_proto_rawDesc), len(file_meridian_v1_queues_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,7 @@ const (
 	QueueService_Receive_FullMethodName                = "/meridian.v1.QueueService/Receive"
 	QueueService_Settle_FullMethodName                 = "/meridian.v1.QueueService/Settle"
 	QueueService_GetQueuedEvent_FullMethodName         = "/meridian.v1.QueueService/GetQueuedEvent"
+	QueueService_ListScheduledEvents_FullMethodName    = "/meridian.v1.QueueService/ListScheduledEvents"
 	QueueService_Redrive_FullMethodName                = "/meridian.v1.QueueService/Redrive"
 	QueueService_PutShareGroupSettings_FullMethodName  = "/meridian.v1.QueueService/PutShareGroupSettings"
 	QueueService_ListShareGroupSettings_FullMethodName = "/meridian.v1.QueueService/ListShareGroupSettings"
@@ -50,6 +51,9 @@ type QueueServiceClient interface {
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 	// Returns the state of one event in a queue, including the reason why it is waiting or has failed.
 	GetQueuedEvent(ctx context.Context, in *GetQueuedEventRequest, opts ...grpc.CallOption) (*GetQueuedEventResponse, error)
+	// Lists the events that are waiting for their own delivery time, the earliest first. Not implemented by releases before
+	// 0.4.0.
+	ListScheduledEvents(ctx context.Context, in *ListScheduledEventsRequest, opts ...grpc.CallOption) (*ListScheduledEventsResponse, error)
 	// Moves events from the dead-letter queue back into the queue, so that they are retried.
 	Redrive(ctx context.Context, in *RedriveRequest, opts ...grpc.CallOption) (*RedriveResponse, error)
 	// Stores the settings with which a Kafka share group creates its queues. Existing queues are not changed.
@@ -108,6 +112,16 @@ func (c *queueServiceClient) GetQueuedEvent(ctx context.Context, in *GetQueuedEv
 	return out, nil
 }
 
+func (c *queueServiceClient) ListScheduledEvents(ctx context.Context, in *ListScheduledEventsRequest, opts ...grpc.CallOption) (*ListScheduledEventsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListScheduledEventsResponse)
+	err := c.cc.Invoke(ctx, QueueService_ListScheduledEvents_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *queueServiceClient) Redrive(ctx context.Context, in *RedriveRequest, opts ...grpc.CallOption) (*RedriveResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RedriveResponse)
@@ -158,6 +172,9 @@ type QueueServiceServer interface {
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	// Returns the state of one event in a queue, including the reason why it is waiting or has failed.
 	GetQueuedEvent(context.Context, *GetQueuedEventRequest) (*GetQueuedEventResponse, error)
+	// Lists the events that are waiting for their own delivery time, the earliest first. Not implemented by releases before
+	// 0.4.0.
+	ListScheduledEvents(context.Context, *ListScheduledEventsRequest) (*ListScheduledEventsResponse, error)
 	// Moves events from the dead-letter queue back into the queue, so that they are retried.
 	Redrive(context.Context, *RedriveRequest) (*RedriveResponse, error)
 	// Stores the settings with which a Kafka share group creates its queues. Existing queues are not changed.
@@ -187,6 +204,9 @@ func (UnimplementedQueueServiceServer) Settle(context.Context, *SettleRequest) (
 }
 func (UnimplementedQueueServiceServer) GetQueuedEvent(context.Context, *GetQueuedEventRequest) (*GetQueuedEventResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetQueuedEvent not implemented")
+}
+func (UnimplementedQueueServiceServer) ListScheduledEvents(context.Context, *ListScheduledEventsRequest) (*ListScheduledEventsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListScheduledEvents not implemented")
 }
 func (UnimplementedQueueServiceServer) Redrive(context.Context, *RedriveRequest) (*RedriveResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Redrive not implemented")
@@ -290,6 +310,24 @@ func _QueueService_GetQueuedEvent_Handler(srv interface{}, ctx context.Context, 
 	return interceptor(ctx, in, info, handler)
 }
 
+func _QueueService_ListScheduledEvents_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListScheduledEventsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(QueueServiceServer).ListScheduledEvents(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: QueueService_ListScheduledEvents_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(QueueServiceServer).ListScheduledEvents(ctx, req.(*ListScheduledEventsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _QueueService_Redrive_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(RedriveRequest)
 	if err := dec(in); err != nil {
@@ -366,6 +404,10 @@ var QueueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetQueuedEvent",
 			Handler:    _QueueService_GetQueuedEvent_Handler,
+		},
+		{
+			MethodName: "ListScheduledEvents",
+			Handler:    _QueueService_ListScheduledEvents_Handler,
 		},
 		{
 			MethodName: "Redrive",

@@ -300,8 +300,11 @@ type SearchEventsRequest struct {
 	Cursor []byte `protobuf:"bytes,7,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// How keys and values are decoded before they are tested. Release 0.3.0 ignores these fields, which a client can detect
 	// from `SearchProgress.undecodable_events`.
-	KeyDecoder    PayloadDecoder `protobuf:"varint,8,opt,name=key_decoder,json=keyDecoder,proto3,enum=meridian.v1.PayloadDecoder" json:"key_decoder,omitempty"`
-	ValueDecoder  PayloadDecoder `protobuf:"varint,9,opt,name=value_decoder,json=valueDecoder,proto3,enum=meridian.v1.PayloadDecoder" json:"value_decoder,omitempty"`
+	KeyDecoder   PayloadDecoder `protobuf:"varint,8,opt,name=key_decoder,json=keyDecoder,proto3,enum=meridian.v1.PayloadDecoder" json:"key_decoder,omitempty"`
+	ValueDecoder PayloadDecoder `protobuf:"varint,9,opt,name=value_decoder,json=valueDecoder,proto3,enum=meridian.v1.PayloadDecoder" json:"value_decoder,omitempty"`
+	// A CEL expression that an event must also match (see `SubscribeStart.filter`). Releases before 0.4.0 ignore it, so
+	// check `SearchProgress.filtered`. Events on which it cannot be evaluated count as `undecodable_events`.
+	Filter        string `protobuf:"bytes,10,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -397,6 +400,13 @@ func (x *SearchEventsRequest) GetValueDecoder() PayloadDecoder {
 		return x.ValueDecoder
 	}
 	return PayloadDecoder_PAYLOAD_DECODER_UNSPECIFIED
+}
+
+func (x *SearchEventsRequest) GetFilter() string {
+	if x != nil {
+		return x.Filter
+	}
+	return ""
 }
 
 // A test of one part of an event.
@@ -590,8 +600,10 @@ type SearchProgress struct {
 	UndecodableEvents *uint64 `protobuf:"varint,7,opt,name=undecodable_events,json=undecodableEvents,proto3,oneof" json:"undecodable_events,omitempty"`
 	// The position of the first of those events, and why it could not be decoded.
 	FirstDecodeError string `protobuf:"bytes,8,opt,name=first_decode_error,json=firstDecodeError,proto3" json:"first_decode_error,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// True if the node applies the requested `filter`.
+	Filtered      bool `protobuf:"varint,9,opt,name=filtered,proto3" json:"filtered,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SearchProgress) Reset() {
@@ -680,11 +692,18 @@ func (x *SearchProgress) GetFirstDecodeError() string {
 	return ""
 }
 
+func (x *SearchProgress) GetFiltered() bool {
+	if x != nil {
+		return x.Filtered
+	}
+	return false
+}
+
 var File_meridian_v1_search_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_search_proto_rawDesc = "" +
 	"\n" +
-	"\x18meridian/v1/search.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\x1a\x18meridian/v1/events.proto\"\x9f\x03\n" +
+	"\x18meridian/v1/search.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\x1a\x18meridian/v1/events.proto\"\xb7\x03\n" +
 	"\x13SearchEventsRequest\x12.\n" +
 	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12<\n" +
 	"\n" +
@@ -699,7 +718,9 @@ const file_meridian_v1_search_proto_rawDesc = "" +
 	"\x06cursor\x18\a \x01(\fR\x06cursor\x12<\n" +
 	"\vkey_decoder\x18\b \x01(\x0e2\x1b.meridian.v1.PayloadDecoderR\n" +
 	"keyDecoder\x12@\n" +
-	"\rvalue_decoder\x18\t \x01(\x0e2\x1b.meridian.v1.PayloadDecoderR\fvalueDecoderB\n" +
+	"\rvalue_decoder\x18\t \x01(\x0e2\x1b.meridian.v1.PayloadDecoderR\fvalueDecoder\x12\x16\n" +
+	"\x06filter\x18\n" +
+	" \x01(\tR\x06filterB\n" +
 	"\n" +
 	"\b_from_msB\b\n" +
 	"\x06_to_ms\"\x92\x03\n" +
@@ -729,7 +750,7 @@ const file_meridian_v1_search_proto_rawDesc = "" +
 	"\bprogress\x18\x02 \x01(\v2\x1b.meridian.v1.SearchProgressH\x00R\bprogress\x12$\n" +
 	"\x03gap\x18\x03 \x01(\v2\x10.meridian.v1.GapH\x00R\x03gapB\n" +
 	"\n" +
-	"\bresponse\"\xa3\x03\n" +
+	"\bresponse\"\xbf\x03\n" +
 	"\x0eSearchProgress\x12%\n" +
 	"\x0escanned_events\x18\x01 \x01(\x04R\rscannedEvents\x12!\n" +
 	"\ftotal_events\x18\x02 \x01(\x04R\vtotalEvents\x12\x18\n" +
@@ -738,7 +759,8 @@ const file_meridian_v1_search_proto_rawDesc = "" +
 	"\x03end\x18\x05 \x01(\x0e2\x1f.meridian.v1.SearchProgress.EndR\x03end\x12\x1b\n" +
 	"\tstream_id\x18\x06 \x01(\x04R\bstreamId\x122\n" +
 	"\x12undecodable_events\x18\a \x01(\x04H\x00R\x11undecodableEvents\x88\x01\x01\x12,\n" +
-	"\x12first_decode_error\x18\b \x01(\tR\x10firstDecodeError\"L\n" +
+	"\x12first_decode_error\x18\b \x01(\tR\x10firstDecodeError\x12\x1a\n" +
+	"\bfiltered\x18\t \x01(\bR\bfiltered\"L\n" +
 	"\x03End\x12\x13\n" +
 	"\x0fEND_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fEND_COMPLETE\x10\x01\x12\r\n" +

@@ -1274,6 +1274,10 @@ type StreamSettings struct {
 	// Input only. Like `local_retention_ms`, in bytes per lane. It is stored as the label `meridian.local-retention-bytes`.
 	// Removing both labels stops uploads and eviction. Uploaded events stay readable.
 	LocalRetentionBytes *uint64 `protobuf:"varint,18,opt,name=local_retention_bytes,json=localRetentionBytes,proto3,oneof" json:"local_retention_bytes,omitempty"`
+	// Input only. How long the stream remembers an idempotency key, in milliseconds: 1 second to 24 hours, the default. It is
+	// stored as the label `meridian.idempotency-window-ms`, which applies if this field is unset. Nodes older than release
+	// 0.4.0 ignore the field.
+	IdempotencyWindowMs *uint64 `protobuf:"varint,19,opt,name=idempotency_window_ms,json=idempotencyWindowMs,proto3,oneof" json:"idempotency_window_ms,omitempty"`
 	// Restricts the stream to these regions. Requires feature level 13. If unset in `UpdateStream`, the current value is
 	// preserved. A change can start a `Stream.shard_move`, which requires feature level 14.
 	// Nodes older than release 0.3.0 ignore the field, so check `Stream.regions`.
@@ -1425,6 +1429,13 @@ func (x *StreamSettings) GetLocalRetentionMs() uint64 {
 func (x *StreamSettings) GetLocalRetentionBytes() uint64 {
 	if x != nil && x.LocalRetentionBytes != nil {
 		return *x.LocalRetentionBytes
+	}
+	return 0
+}
+
+func (x *StreamSettings) GetIdempotencyWindowMs() uint64 {
+	if x != nil && x.IdempotencyWindowMs != nil {
+		return *x.IdempotencyWindowMs
 	}
 	return 0
 }
@@ -3065,8 +3076,7 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\rSTATE_ERASING\x10\x03\x12\x10\n" +
 	"\fSTATE_ERASED\x10\x04\"%\n" +
 	"\rStreamRegions\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xf2\n" +
-	"\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xc5\v\n" +
 	"\x0eStreamSettings\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
@@ -3086,7 +3096,9 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x15min_compaction_lag_ms\x18\x0f \x01(\x04H\x06R\x12minCompactionLagMs\x88\x01\x01\x126\n" +
 	"\x15max_compaction_lag_ms\x18\x10 \x01(\x04H\aR\x12maxCompactionLagMs\x88\x01\x01\x121\n" +
 	"\x12local_retention_ms\x18\x11 \x01(\x04H\bR\x10localRetentionMs\x88\x01\x01\x127\n" +
-	"\x15local_retention_bytes\x18\x12 \x01(\x04H\tR\x13localRetentionBytes\x88\x01\x01\x124\n" +
+	"\x15local_retention_bytes\x18\x12 \x01(\x04H\tR\x13localRetentionBytes\x88\x01\x01\x127\n" +
+	"\x15idempotency_window_ms\x18\x13 \x01(\x04H\n" +
+	"R\x13idempotencyWindowMs\x88\x01\x01\x124\n" +
 	"\aregions\x18- \x01(\v2\x1a.meridian.v1.StreamRegionsR\aregions\x127\n" +
 	"\bpriority\x18. \x01(\x0e2\x1b.meridian.v1.StreamPriorityR\bpriority\x12&\n" +
 	"\x0fdead_letters_of\x18/ \x01(\tR\rdeadLettersOf\x12-\n" +
@@ -3106,7 +3118,8 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x16_min_compaction_lag_msB\x18\n" +
 	"\x16_max_compaction_lag_msB\x15\n" +
 	"\x13_local_retention_msB\x18\n" +
-	"\x16_local_retention_bytes\"\xaf\x02\n" +
+	"\x16_local_retention_bytesB\x18\n" +
+	"\x16_idempotency_window_ms\"\xaf\x02\n" +
 	"\x13LogCompactionStatus\x12<\n" +
 	"\x05state\x18\x01 \x01(\x0e2&.meridian.v1.LogCompactionStatus.StateR\x05state\x12\x1e\n" +
 	"\n" +

@@ -17,6 +17,9 @@ type Event[T any] struct {
 	Headers     []meridian.Header
 	Time        time.Time
 	Partition   *uint32
+
+	IdempotencyKey string
+	DeliverAt      time.Time
 }
 
 // PublisherOptions configures a [Publisher]. The zero value uses the defaults.
@@ -50,7 +53,10 @@ func NewPublisher[T any](ctx context.Context, client *meridian.Client, stream st
 
 // Send encodes and queues an event, like [meridian.Publisher.Send].
 func (p *Publisher[T]) Send(ctx context.Context, event Event[T]) (meridian.Delivery, error) {
-	encoded := meridian.Event{Key: event.Key, Headers: event.Headers, Time: event.Time, Partition: event.Partition}
+	encoded := meridian.Event{
+		Key: event.Key, Headers: event.Headers, Time: event.Time, Partition: event.Partition,
+		IdempotencyKey: event.IdempotencyKey, DeliverAt: event.DeliverAt,
+	}
 	if !event.IsTombstone {
 		if err := p.serializer.Serialize(&encoded, event.Value); err != nil {
 			return meridian.Delivery{}, &meridian.PublishError{Err: err}

@@ -51,6 +51,9 @@ type command struct {
 	Partitions      uint32
 	RetentionMs     *uint64 `json:"retention_ms"`
 	MaxTries        uint32  `json:"max_tries"`
+	IdempotencyKey  string  `json:"idempotency_key"`
+	DeliverAtMs     *int64  `json:"deliver_at_ms"`
+	Filter          string
 }
 
 type milliseconds int64
@@ -165,12 +168,15 @@ func (a *actor) publish() error {
 			outcomes.Go(func() { a.report("flushed", errorFields(publisher.Flush(ctx))) })
 			continue
 		}
-		event := meridian.Event{Key: fromHex(next.Key), Value: fromHex(next.Value), Partition: next.Partition}
+		event := meridian.Event{Key: fromHex(next.Key), Value: fromHex(next.Value), Partition: next.Partition, IdempotencyKey: next.IdempotencyKey}
 		for _, pair := range next.Headers {
 			event.Headers = append(event.Headers, meridian.Header{Key: *pair[0], Value: fromHex(pair[1])})
 		}
 		if next.TimeMs != nil {
 			event.Time = time.UnixMilli(*next.TimeMs)
+		}
+		if next.DeliverAtMs != nil {
+			event.DeliverAt = time.UnixMilli(*next.DeliverAtMs)
 		}
 		delivery, err := publisher.Send(ctx, event)
 		outcomes.Go(func() {
@@ -179,6 +185,7 @@ func (a *actor) publish() error {
 				ack, err = delivery.Wait(ctx)
 			}
 			op, result := "ack", positionFields(ack.Lane, ack.Offset)
+			result["duplicate"] = ack.Duplicate
 			if err != nil {
 				failure, ok := errors.AsType[*meridian.PublishError](err)
 				op, result = "nack", errorFields(err)
@@ -192,7 +199,7 @@ func (a *actor) publish() error {
 }
 
 func (a *actor) consume() error {
-	options := meridian.ConsumerOptions{From: meridian.FromCursor(a.Cursor), UntilCaughtUp: a.UntilCaughtUp}
+	options := meridian.ConsumerOptions{From: meridian.FromCursor(a.Cursor), UntilCaughtUp: a.UntilCaughtUp, Filter: a.Filter}
 	options.OnGap, options.Timeout = gapPolicies[a.OnGap], a.OutageMs.duration()
 	switch a.From {
 	case "end":
@@ -204,6 +211,7 @@ func (a *actor) consume() error {
 	if err != nil {
 		return err
 	}
+	consumer.OnFilterFailure(a.reportFilterFailure)
 	for event, err := range consumer.Events(a.ctx) {
 		if err == nil {
 			a.report("event", eventFields(event, "cursor", consumer.Cursor()))
@@ -216,6 +224,7 @@ func (a *actor) consume() error {
 
 func (a *actor) join() (err error) {
 	options := meridian.GroupOptions{SessionTimeout: a.SessionMs.duration(), ManualCommit: a.ManualCommit, OnGap: gapPolicies[a.OnGap]}
+	options.Filter = a.Filter
 	if a.Global {
 		options.Scope = meridian.GroupScopeGlobal
 	}
@@ -223,6 +232,7 @@ func (a *actor) join() (err error) {
 	if err != nil {
 		return err
 	}
+	member.OnFilterFailure(a.reportFilterFailure)
 	a.member.Store(member)
 	defer func() { err = errors.Join(err, member.Close(a.ctx)) }()
 	for {
@@ -308,7 +318,7 @@ func (a *actor) administer() (err error) {
 		stream, err = a.client.EnsureStream(ctx, a.Stream, &meridianv1.StreamSettings{Partitions: a.Partitions, RetentionMs: a.RetentionMs})
 		result["partitions"] = stream.GetSettings().GetPartitions()
 	case "put_queue":
-		_, err = a.client.PutQueue(ctx, a.Stream, a.Group, &meridianv1.QueueSettings{MaxTries: a.MaxTries})
+		_, err = a.client.PutQueue(ctx, a.Stream, a.Group, &meridianv1.QueueSettings{MaxTries: a.MaxTries}, meridian.WithQueueFilter(a.Filter))
 	case "redrive":
 		var response *meridianv1.RedriveResponse
 		response, err = a.client.Redrive(ctx, a.Stream, a.Group, 0)
@@ -345,6 +355,15 @@ func (a *actor) deliver(event fields, job *meridian.Job) <-chan string {
 	event["n"] = n
 	a.report("event", event)
 	return waiting.outcome
+}
+
+func (a *actor) reportFilterFailure(failure meridian.FilterFailure) {
+	var offsets []string
+	for _, offset := range failure.Offsets {
+		offsets = append(offsets, strconv.FormatUint(offset, 10))
+	}
+	lane := failure.Lane
+	a.report("filter_failure", fields{"region": lane.Origin.Region, "partition": lane.Partition, "offsets": offsets, "message": failure.Reason})
 }
 
 func (a *actor) report(op string, report fields) {

@@ -28,6 +28,10 @@ def to_hex(data):
     return None if data is None else data.hex()
 
 
+def to_time(milliseconds):
+    return None if milliseconds is None else datetime.fromtimestamp(milliseconds / 1000, timezone.utc)
+
+
 def position(place):
     return {"region": place.lane.region, "partition": place.lane.partition, "offset": str(place.offset)}
 
@@ -59,6 +63,7 @@ class Actor:
     def reader_options(self):
         policy = self.command.get("on_gap")
         options = {None: {"on_gap": self.report_gap}, "default": {}}.get(policy, {"gap_policy": policy})
+        options |= {"filter": self.command.get("filter"), "on_filter_failure": self.report_filter_failure}
         return options | self.seconds(progress_timeout="outage_ms", session_timeout="session_ms")
 
     def receive(self, command):
@@ -103,9 +108,15 @@ class Actor:
     def report_gap(self, _):
         self.report("gap")
 
+    def report_filter_failure(self, failure):
+        lane, offsets = failure.lane, [str(offset) for offset in failure.offsets]
+        self.report(
+            "filter_failure", region=lane.region, partition=lane.partition, offsets=offsets, message=failure.reason
+        )
+
     def report_outcome(self, n, get_ack):
         try:
-            self.report("ack", n=n, **position(get_ack()))
+            self.report("ack", n=n, **position(ack := get_ack()), duplicate=ack.duplicate)
         except PublishError as error:
             self.report("nack", n=n, may_be_stored=error.may_be_stored, **failure(error))
 
@@ -147,6 +158,8 @@ class Actor:
                         headers=[(name, from_hex(value)) for name, value in send["headers"]],
                         timestamp_ms=send.get("time_ms"),
                         partition=send.get("partition"),
+                        idempotency_key=send.get("idempotency_key"),
+                        deliver_at=to_time(send.get("deliver_at_ms")),
                     )
                 except PublishError as error:
                     self.report("nack", n=send["n"], may_be_stored=error.may_be_stored, **failure(error))
@@ -156,7 +169,7 @@ class Actor:
     async def consumer(self, client):
         options = self.options("cursor", "until_caught_up")
         if self.command["from"] == "time":
-            options["start"] = datetime.fromtimestamp(self.command["time_ms"] / 1000, timezone.utc)
+            options["start"] = to_time(self.command["time_ms"])
         elif self.command["from"] == "end":
             options["start"] = "latest"
         async with client.consumer(self.stream, **self.reader_options(), **options) as consumer:
@@ -208,7 +221,7 @@ class Actor:
             case "ensure_stream":
                 result["partitions"] = (await call(**self.options("partitions", "retention_ms"))).settings.partitions
             case "put_queue":
-                await call(group, **self.options("max_tries"))
+                await call(group, **self.options("max_tries", "filter"))
             case "redrive":
                 result["count"] = (await call(group)).redriven
             case "group_lag":

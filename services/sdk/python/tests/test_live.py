@@ -93,6 +93,17 @@ def test_filters_by_time_and_by_key(live):
     assert values(live.consumer("filters", latest_by_key=True, until_caught_up=True)) == [b"1"]
 
 
+def test_repeats_of_many_events_store_nothing(live):
+    live.create_stream("repeats", 4)
+    runs = []
+    for _ in range(2):
+        with live.publisher("repeats") as publisher:
+            deliveries = [publisher.send(bytes(1000), key=str(n % 17), idempotency_key=str(n)) for n in range(3000)]
+        runs.append([each.result() for each in deliveries])
+    assert [ack[:2] for ack in runs[0]] == [ack[:2] for ack in runs[1]] and all(ack.duplicate for ack in runs[1])
+    assert len(list(live.consumer("repeats", until_caught_up=True))) == 3000
+
+
 def enforce_contract(client, stream):
     client.create_stream(stream)
     contract = proto.StreamContract(value_enforcement=proto.SCHEMA_ENFORCEMENT_PAYLOAD)

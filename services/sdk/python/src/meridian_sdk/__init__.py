@@ -14,7 +14,7 @@ from .errors import (
     SettingsError,
     UnreachableError,
 )
-from .events import Ack, Event, Gap, Job, Lane
+from .events import Ack, Event, FilterFailure, Gap, Job, Lane
 from .group import AsyncGroupConsumer, GroupConsumer, GroupOptions
 from .publisher import AsyncPublisher, Delivery, EventOptions, Publisher, PublisherOptions
 from .reasons import Reason
@@ -25,7 +25,7 @@ __version__ = "0.4.0"
 __all__ = [
     "Ack", "AsyncClient", "AsyncConsumer", "AsyncGroupConsumer", "AsyncPublisher", "AsyncQueueWorker", "Avro",
     "Client", "ClosedError", "Consumer", "ConsumerOptions", "DecodeError", "Delivery", "Event", "EventOptions",
-    "Gap", "GapError", "GroupConsumer", "GroupOptions", "Job", "Json", "Lane", "MeridianError",
+    "FilterFailure", "Gap", "GapError", "GroupConsumer", "GroupOptions", "Job", "Json", "Lane", "MeridianError",
     "PartitionsLostError", "Protobuf", "PublishError", "Publisher", "PublisherOptions", "QueueWorker", "Reason",
     "Reference", "Reject", "Retry", "Schema", "Settings", "SettingsError", "UnreachableError", "WorkerOptions",
     "partition_for_key",

@@ -16,7 +16,14 @@ from ._runtime import IoThread, Resource
 from ._settings import Endpoint, Resolved, parse_endpoint
 from ._tokens import TokenCache
 from ._zone import ZoneLocator
-from .errors import ClosedError, MeridianError, SettingsError, UnreachableError, is_transport_error
+from .errors import (
+    ClosedError,
+    MeridianError,
+    SettingsError,
+    UnreachableError,
+    explain_unimplemented,
+    is_transport_error,
+)
 from .reasons import Reason
 
 R = TypeVar("R")
@@ -168,6 +175,13 @@ class Cluster(Resource):
                 if other.region is None and row.endpoint.rstrip("/").split("://")[-1] == other.endpoint.address:
                     other.id, other.region = row.id, row.region
         return topology
+
+    async def check_filter(self, node: Node, expression: str, timeout: float = ATTEMPT_TIMEOUT) -> None:
+        """Fails if a filter is invalid, or if the node would ignore it in a request for a group or queue."""
+        try:
+            await self.attempt(node, proto.CheckFilterRequest(filter=expression), timeout)
+        except MeridianError as error:
+            raise explain_unimplemented(error, "filters") from None
 
     async def region_of(self, node: Node) -> str:
         return (await self.topology(node)).region if node.region is None else node.region

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import bisect
 import itertools
-from collections import defaultdict
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 from . import _cursor, proto
+from ._fake_stream import FakeGroup, FakeQueue, FakeStream, lease_of, seconds_until_due
 from ._grpc import PUBLISH_BATCHES, SUBSCRIBE, Call, M
 from ._records import decode_batch, encode_batch, encode_record
 from .errors import MeridianError, UnreachableError
@@ -23,114 +23,35 @@ _REQUEST_TYPES |= {PUBLISH_BATCHES: proto.PublishBatchesRequest, SUBSCRIBE: prot
 Responses = Iterator[Any]
 
 
-@dataclass
-class _Group:
-    offsets: dict[Lane, int]
-    members: list[str] = field(default_factory=list)
-    # The member and the epoch of each assigned partition.
-    owners: dict[int, tuple[str, int]] = field(default_factory=dict)
-    # The offset before which each partition's events may be redeliveries. Offsets also serve as clock values.
-    repeated_before: dict[int, int] = field(default_factory=dict)
-
-
-@dataclass
-class _Queue:
-    settings: proto.QueueSettings = field(default_factory=proto.QueueSettings)
-    tries: dict[bytes, int] = field(default_factory=dict)
-    leased: dict[bytes, RawEvent] = field(default_factory=dict)
-    finished: set[bytes] = field(default_factory=set)
-    dead: list[bytes] = field(default_factory=list)
-
-
-@dataclass
-class _Stream:
-    row: proto.Stream
-    log: dict[Lane, list[RawEvent]] = field(default_factory=lambda: defaultdict(list))
-    groups: dict[str, _Group] = field(default_factory=dict)
-    queues: dict[str, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
-    # The offset of the first retained event of each lane, and the offset after each batch.
-    starts: dict[Lane, int] = field(default_factory=dict)
-    batch_ends: dict[Lane, list[int]] = field(default_factory=lambda: defaultdict(list))
-
-    def lane(self, partition: int) -> Lane:
-        return Lane(self.row.id, 1, 1, partition)
-
-    def append(self, partition: int, events: list[RawEvent]) -> proto.Position:
-        log = self.log[lane := self.lane(partition)]
-        log += events
-        self.batch_ends[lane].append(len(log))
-        return proto.Position(lane=lane_message(lane), offset=len(log) - len(events), regions=["fake"])
-
-    def retained(self) -> Iterator[tuple[Lane, int, RawEvent]]:
-        for lane, log in self.log.items():
-            for offset in range(self.starts.get(lane, 0), len(log)):
-                yield lane, offset, log[offset]
-
-    def offsets_at(self, start: proto.SubscribeStart | proto.GroupStart) -> dict[Lane, int]:
-        if start.cursor:
-            return _cursor.decode(start.cursor)[1]
-        offsets = {lane: len(log) for lane, log in self.log.items()}
-        for lane, offset, event in () if start.HasField("latest") else self.retained():
-            if event.timestamp_ms >= start.time_ms:
-                offsets[lane] = min(offsets[lane], offset)
-        return offsets
-
-    def describe_group(self, name: str) -> proto.Group:
-        if queue := self.queues.get(name):
-            lag = sum(_lease_of(lane, offset) not in queue.finished for lane, offset, _ in self.retained())
-            return proto.Group(group=name, queue=queue.settings, lag=proto.GroupLag(events=lag))
-        offsets = self.group(name).offsets
-        lag = sum(offset >= offsets.get(lane, 0) for lane, offset, _ in self.retained())
-        return proto.Group(group=name, lag=proto.GroupLag(events=lag))
-
-    def group(self, name: str) -> _Group:
-        if name not in self.groups:
-            raise MeridianError(Reason.GROUP_NOT_FOUND, f"group {name} does not exist")
-        return self.groups[name]
-
-    def reset_group(self, request: proto.ResetGroupRequest) -> proto.ResetGroupResponse:
-        group, offsets = self.group(request.group), self.offsets_at(request.to)
-        if group.members:
-            raise MeridianError(Reason.GROUP_IN_USE, f"group {request.group} has members; close them first")
-        moves = [offsets.get(lane, 0) - group.offsets.get(lane, 0) for lane in self.log]
-        before, after = (_cursor.encode(self.row.id, each) for each in (group.offsets, offsets))
-        if not request.dry_run:
-            group.offsets = offsets
-        again, skipped = sum(max(-move, 0) for move in moves), sum(max(move, 0) for move in moves)
-        return proto.ResetGroupResponse(before=before, after=after, again=again, skipped=skipped)
-
-
-def _lease_of(lane: Lane, offset: int) -> bytes:
-    return f"{lane}/{offset}".encode()
-
-
 class FakeNode:
     def __init__(self) -> None:
-        self._streams: dict[str, _Stream] = {}
+        self._streams: dict[str, FakeStream] = {}
         self._schemas: list[proto.SchemaDefinition] = []
         self._ids = itertools.count(1)
         self.publish_failure: str | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self.filters: dict[str, Callable[[RawEvent], object]] = {}
         self.calls: dict[Call[Any], tuple[Responses, bool]] = {}
 
-    def create(self, name: str, partitions: int, home: proto.HomeSettings | None = None) -> _Stream:
+    def create(self, name: str, partitions: int, home: proto.HomeSettings | None = None) -> FakeStream:
         if name not in self._streams:
             reference = proto.StreamRef(tenant="default", stream=name)
             settings = proto.StreamSettings(partitions=partitions, home=home)
             status = None if home is None else proto.HomeStatus(term=1)
             row = proto.Stream(id=next(self._ids), name=reference, settings=settings, home=status)
-            self._streams[name] = _Stream(row)
+            self._streams[name] = FakeStream(row)
         return self._streams[name]
 
     def trim(self, name: str) -> None:
         stream = self._named(name)
         stream.starts = {lane: len(log) for lane, log in stream.log.copy().items()}
 
-    def _named(self, name: str) -> _Stream:
+    def _named(self, name: str) -> FakeStream:
         if name not in self._streams:
             raise MeridianError(Reason.STREAM_NOT_FOUND, f"stream {name} does not exist")
         return self._streams[name]
 
-    def _stream(self, request: Any) -> _Stream:
+    def _stream(self, request: Any) -> FakeStream:
         return self._named(request.stream.stream)
 
     def advance(self) -> None:
@@ -144,6 +65,12 @@ class FakeNode:
                             call.end()
                 except MeridianError as error:
                     call.end(error)
+
+    def _advance_after(self, seconds: float) -> None:
+        """Advances the calls after this time, unless an earlier timer is pending."""
+        loop = asyncio.get_running_loop()
+        if not self._timer or not loop.time() < self._timer.when() <= loop.time() + seconds:
+            self._timer = loop.call_later(seconds, self.advance)
 
     def handle(self, request: Any) -> Responses:
         match request:
@@ -172,13 +99,23 @@ class FakeNode:
             case proto.PublishBatchesRequest() if self.publish_failure:
                 error = proto.Error(reason=self.publish_failure, message="fail_publishes was called")
                 yield proto.PublishBatchesResponse(request_id=request.request_id, error=error)
+            case proto.PublishOnceRequest() if self.publish_failure:
+                raise MeridianError(self.publish_failure, "fail_publishes was called")
+            case proto.PublishOnceRequest():
+                stream = self._stream(request)
+                results = [stream.append_once(each.idempotency_key, each.event) for each in request.events]
+                yield proto.PublishResponse(results=results)
             case proto.PublishBatchesRequest():
-                events = decode_batch(request.batch, Lane(0, 0, 0, 0), 0)
+                events = decode_batch(request.batch or request.batch_with_delivery_times, Lane(0, 0, 0, 0), 0)
                 first = self._stream(request).append(request.partition, events)
                 published = proto.PublishedBatch(first=first, events=len(events))
                 yield proto.PublishBatchesResponse(request_id=request.request_id, published=published)
             case proto.SubscribeRequest():
-                yield from self._subscribe(self._stream(request.start), request.start)
+                start = request.start if request.HasField("start") else request.filtered_start
+                yield from self._subscribe(self._stream(start), start)
+            case proto.CheckFilterRequest():
+                self._check_filter(request.filter)
+                yield proto.CheckFilterResponse()
             case proto.HeartbeatRequest():
                 yield from self._heartbeat(self._stream(request), request)
             case proto.CommitRequest():
@@ -193,8 +130,10 @@ class FakeNode:
             case proto.PutQueueRequest(group=name) if name in self._stream(request).groups:
                 raise MeridianError(Reason.INVALID_ARGUMENT, f"{name} is a consumer group; choose another queue name")
             case proto.PutQueueRequest():
-                self._stream(request).queues[request.group].settings = request.settings
-                yield proto.PutQueueResponse(settings=request.settings)
+                queue = self._stream(request).queues[request.group]
+                queue.settings = request.settings
+                queue.filter = request.filter if request.HasField("filter") else queue.filter
+                yield proto.PutQueueResponse(settings=request.settings, filter=queue.filter)
             case proto.ReceiveRequest():
                 while not (leased := list(itertools.islice(self._lease(request), request.max_events))):
                     yield None
@@ -211,7 +150,19 @@ class FakeNode:
             case _:
                 raise MeridianError(Reason.FOREIGN, f"FakeCluster does not implement {type(request).__name__}")
 
-    def _subscribe(self, stream: _Stream, start: proto.SubscribeStart) -> Responses:
+    def _check_filter(self, expression: str) -> None:
+        if expression and expression not in self.filters:
+            raise MeridianError(Reason.INVALID_ARGUMENT, f"unknown filter {expression!r}; call define_filter first")
+
+    def _evaluate(self, expression: str, lane: Lane, offset: int, event: RawEvent) -> bool | str:
+        """Returns whether the event matches, or why the filter cannot be evaluated."""
+        try:
+            return not expression or bool(self.filters[expression](replace(event, lane=lane, offset=offset)))
+        except Exception as error:
+            return repr(error)
+
+    def _subscribe(self, stream: FakeStream, start: proto.SubscribeStart) -> Responses:
+        self._check_filter(start.filter)
         offsets = stream.offsets_at(start)
         yield proto.SubscribeResponse(started=proto.SubscribeStarted(cursor=_cursor.encode(stream.row.id, offsets)))
         while True:
@@ -220,9 +171,16 @@ class FakeNode:
                     gap = proto.Gap(lane=lane_message(lane), first=first, next=retained, reason="trimmed")
                     offsets[lane] = retained
                     yield proto.SubscribeResponse(gap=gap)
-                ends = stream.batch_ends[lane]
+                ends = range(1, len(log) + 1) if start.filter else stream.batch_ends[lane]
                 for end in ends[bisect.bisect(ends, offsets.get(lane, 0)) :]:
                     events = log[(first := offsets.get(lane, 0)) : end]
+                    if (verdict := self._evaluate(start.filter, lane, first, events[0])) is not True:
+                        if verdict:
+                            failure = proto.FilterFailure(lane=lane_message(lane), offsets=[first], reason=verdict)
+                            yield proto.SubscribeResponse(filter_failure=failure)
+                        offsets[lane], skipped = end, proto.Skipped(lane=lane_message(lane), first=first, next=end)
+                        yield proto.SubscribeResponse(skipped=skipped)
+                        continue
                     records = [
                         encode_record(n, e.timestamp_ms, e.key, e.value, e.headers) for n, e in enumerate(events)
                     ]
@@ -235,9 +193,12 @@ class FakeNode:
             yield proto.SubscribeResponse(mark=proto.Mark(cursor=_cursor.encode(stream.row.id, {}), caught_up=True))
             yield None
 
-    def _heartbeat(self, stream: _Stream, request: proto.HeartbeatRequest) -> Responses:
+    def _heartbeat(self, stream: FakeStream, request: proto.HeartbeatRequest) -> Responses:
         if not (group := stream.groups.get(request.group)):
-            group = stream.groups[request.group] = _Group(stream.offsets_at(request.start))
+            group = stream.groups[request.group] = FakeGroup(stream.offsets_at(request.start), request.filter)
+        if request.filter not in ("", group.filter):
+            message = f"group {request.group} has the filter {group.filter!r}, not {request.filter!r}"
+            raise MeridianError(Reason.INVALID_ARGUMENT, message)
         me, holds = request.member, {held.partition for held in request.holds}
         group.members = sorted({*group.members} - {me} if request.leaves else {*group.members, me})
         for number in set(request.uncommitted_partitions) - holds:
@@ -253,13 +214,21 @@ class FakeNode:
             if number in group.owners and group.owners[number][0] == me:
                 row = response.partitions.add(partition=number, epoch=group.owners[number][1], give_up=not is_mine)
                 row.repeated_before_hlc = group.repeated_before.get(number, 0)
-        response.cursor = _cursor.encode(stream.row.id, group.offsets)
+        response.cursor, response.filter = _cursor.encode(stream.row.id, group.offsets), group.filter
         yield response
 
     def _lease(self, request: proto.ReceiveRequest) -> Iterator[proto.LeasedEvent]:
         queue = self._stream(request).queues[request.group]
         for lane, offset, event in self._stream(request).retained():
-            if (lease := _lease_of(lane, offset)) not in queue.leased and lease not in queue.finished:
+            if (lease := lease_of(lane, offset)) in queue.leased or lease in queue.finished:
+                continue
+            if isinstance(verdict := self._evaluate(queue.filter, lane, offset, event), str):
+                self._dead_letter(request, queue, lease, event)
+            elif not verdict:
+                queue.finished.add(lease)
+            elif (wait := seconds_until_due(event)) > 0:
+                self._advance_after(wait)
+            else:
                 queue.leased[lease], queue.tries[lease] = event, (tries := queue.tries.get(lease, 0) + 1)
                 stored = proto.StoredEvent(offset=offset, key=event.key, value=event.value)
                 stored.timestamp_ms = event.timestamp_ms
@@ -269,14 +238,14 @@ class FakeNode:
                     lease=lease, lane=lane_message(lane), event=stored, tries=tries, lease_ms=lease_ms
                 )
 
-    def _redrive(self, stream: _Stream, request: proto.RedriveRequest) -> proto.RedriveResponse:
+    def _redrive(self, stream: FakeStream, request: proto.RedriveRequest) -> proto.RedriveResponse:
         if not (queue := stream.queues.get(request.group)):
             raise MeridianError(Reason.GROUP_NOT_FOUND, f"queue {request.group} does not exist")
         leases = queue.dead[: request.max_events or None]
         del queue.dead[: len(leases)]
         for lease in leases:
             queue.finished.remove(lease)
-            del queue.tries[lease]
+            queue.tries.pop(lease, None)
         return proto.RedriveResponse(redriven=len(leases))
 
     def _settle(self, request: proto.SettleRequest, outcome: proto.Settlement) -> proto.SettledLease:
@@ -287,11 +256,14 @@ class FakeNode:
             if outcome.done:
                 queue.finished.add(lease)
             elif outcome.reject or queue.tries[lease] >= (queue.settings.max_tries or 5):
-                queue.finished.add(lease)
-                queue.dead.append(lease)
-                default = f"{request.stream.stream}.{request.group.replace('.', '_')}.dead"
-                self.create(queue.settings.dead_letters or default, 1).append(0, [event])
+                self._dead_letter(request, queue, lease, event)
         return proto.SettledLease()
+
+    def _dead_letter(self, request: Any, queue: FakeQueue, lease: bytes, event: RawEvent) -> None:
+        queue.finished.add(lease)
+        queue.dead.append(lease)
+        default = f"{request.stream.stream}.{request.group.replace('.', '_')}.dead"
+        self.create(queue.settings.dead_letters or default, 1).append(0, [event])
 
 
 class FakeConnection:

@@ -36,6 +36,8 @@ def holds_of(assignments: Iterable[Assignment]) -> list[proto.HeldPartition]:
 class Member:
     def __init__(self) -> None:
         self.stream_id = self.stream_partitions = self.generation = 0
+        # The group's filter, according to the last assignment.
+        self.filter = ""
         # 0 if the member has to join.
         self.expires_at = 0.0
         self.held: dict[int, Assignment] = {}
@@ -115,6 +117,8 @@ class Member:
             assignment.repeated_region = row.repeated_region
         # After a partition increase, the old subscription gets no more events.
         self.read_version += self.stream_partitions != response.stream_partitions
+        self.read_version += self.filter != response.filter
+        self.filter = response.filter
         self.stream_id, self.stream_partitions = response.stream_id, response.stream_partitions
         self.generation, self.expires_at = response.generation, expires_at
         self.unit_count = response.assignment_units or 1

@@ -68,7 +68,11 @@ class Membership(Resource):
             host=socket.gethostname(),
             session_timeout_ms=int(config.session_timeout * 1000),
             scope=_SCOPES[config.scope],
+            filter=config.filter,
+            applies_filter=True,
         )
+        # The member's own filter, until a node has accepted it.
+        self._unchecked_filter = config.filter
         config.set_start(self._request.start)
         # Guards `member`, which the application's thread also uses.
         self.lock = native_lock()
@@ -232,6 +236,9 @@ class Membership(Resource):
 
     async def _attempt(self, request: proto._Request[M], timeout: float, node: Node) -> M:
         try:
+            if self._unchecked_filter:
+                await self._cluster.check_filter(node, self._unchecked_filter, timeout)
+                self._unchecked_filter = None
             if self._config.scope != "global":
                 await self._check_region(node)
             response = await self._cluster.attempt(node, request, timeout)

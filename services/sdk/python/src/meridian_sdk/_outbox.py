@@ -15,7 +15,7 @@ from ._partition import Batch, Partition, Session
 from ._records import encode_record, partition_for_key
 from ._runtime import log
 from .errors import MeridianError, PublishError, from_message, protocol_error
-from .events import Ack, Headers, lane_of
+from .events import DELIVER_AT_HEADER, Ack, Headers, ack_of
 from .reasons import Reason
 
 # Approximate memory of a buffered event beyond its encoded size.
@@ -38,6 +38,17 @@ class Switch(NamedTuple):
 def excludes_region(error: MeridianError) -> bool:
     """Whether the region is being removed, or does not store the stream."""
     return bool(error.details.get("closed") or error.details.get("allowed_regions"))
+
+
+def is_ambiguous(error: MeridianError) -> bool:
+    """Whether a node may have stored the events, although the error is not retryable."""
+    return error.reason in (Reason.INTERNAL, Reason.DAMAGED, "")
+
+
+def invalid_event(error: MeridianError | None, count: int) -> int | None:
+    """Returns the index of the event for which a request with `count` events was rejected."""
+    index = int(error.details.get("event_index", -1)) if error and error.reason == Reason.BAD_BATCH else -1
+    return index if 0 <= index < count else None
 
 
 class Outbox:
@@ -101,6 +112,9 @@ class Outbox:
             batch.has_keys = True
         elif key is not None:
             batch.pinned.add(index)
+        for name, _ in headers or ():
+            if name == DELIVER_AT_HEADER:
+                batch.has_delivery_times = True
         # CPython raises KeyboardInterrupt only at calls and loops. These lines have none, so Ctrl-C cannot split them.
         batch.records += (record,)
         batch.count += 1
@@ -167,27 +181,42 @@ class Outbox:
             elif (published.first.lane.partition, published.events) != (number, batch.count):
                 raise protocol_error(f"a batch of {batch.count} events was acknowledged as {published}")
             else:
-                first, self.unavailable_since = published.first, None
-                self._progress_at, self.retryable_errors, self.last_error, self._not_found_since = now, 0, None, None
-                self._settle(batch, Ack(lane_of(first.lane), first.offset, tuple(first.regions), first.missing_regions))
+                self._record_ack(now)
+                self._settle(batch, ack_of(published.first, published.duplicate))
                 partition.on_acknowledged()
             if partition.window and (rejection := partition.window[0].rejection):
                 self._fail_rejected(number, rejection)
         self._move_events()
+
+    def _record_ack(self, now: float) -> None:
+        self._progress_at, self.retryable_errors, self.last_error = now, 0, None
+        self._not_found_since = self.unavailable_since = None
+
+    def _record_retryable(self, now: float, error: MeridianError) -> None:
+        if error.reason != Reason.QUOTA_EXCEEDED:
+            self.unavailable_since = self.unavailable_since or now
+        self.retryable_errors += 1
+
+    def _awaits_recreation(self, now: float) -> bool:
+        """Records that the stream was not found, and returns whether to keep waiting for it."""
+        self._not_found_since = self._not_found_since or now
+        return now - self._not_found_since < _RECREATE_TIMEOUT
+
+    def _on_recreated(self, error: MeridianError) -> None:
+        if (stream_id := int(error.details.get("stream_id", 0))) > self.stream_id:
+            self.stream_id = stream_id
+            self.start_switch(Switch(int(error.details["partitions"]), error))
 
     def _on_rejected(self, now: float, partition: Partition, batch: Batch, error: MeridianError) -> None:
         self.last_error, retry = error, False
         if error.reason == Reason.STREAM_RECREATED:
             # `tries` counts only the attempts that may have stored the batch.
             batch.tries -= 1
-            if (stream_id := int(error.details.get("stream_id", 0))) > self.stream_id:
-                self.stream_id = stream_id
-                self.start_switch(Switch(int(error.details["partitions"]), error))
+            self._on_recreated(error)
             retry = not self.switch
         elif error.reason == Reason.STREAM_NOT_FOUND:
             batch.tries -= 1
-            self._not_found_since = self._not_found_since or now
-            if not (retry := now - self._not_found_since < _RECREATE_TIMEOUT):
+            if not (retry := self._awaits_recreation(now)):
                 self.fail_pending(error)
         elif excludes_region(error):
             # With `closed`, the shard's leader confirms that no attempt stored the batch.
@@ -197,17 +226,16 @@ class Outbox:
                 each.pause(now + max(error.retry_after, 0.05))
         elif error.is_retryable:
             partition.sequence_errors, retry = 0, True
-            if error.reason != Reason.QUOTA_EXCEEDED:
-                self.unavailable_since = self.unavailable_since or now
-            self.retryable_errors += 1
+            self._record_retryable(now, error)
         elif error.reason in (Reason.OUT_OF_SEQUENCE, Reason.PRODUCER_EXPIRED):
             batch.tries -= 1
             retry = self._on_sequence_error(now, partition, batch, error)
         elif error.reason == Reason.PARTITIONS_CHANGED and self._is_moving:
             partition.on_partitions_changed(batch, int(error.details.get("abandon_term", 0)))
         else:
-            is_ambiguous = error.reason in (Reason.INTERNAL, Reason.DAMAGED, "")
-            batch.rejection = PublishError(error, batch.tries > 1 or is_ambiguous)
+            if batch.has_delivery_times and error.reason == Reason.BAD_BATCH and "event_index" not in error.details:
+                error.message += " (the batch has delivery times, which nodes before 0.4.0 refuse; upgrade them)"
+            batch.rejection = PublishError(error, batch.tries > 1 or is_ambiguous(error))
         if retry:
             partition.pause(now + max(backoff(partition.rejections), error.retry_after))
             partition.rejections += 1
@@ -230,10 +258,10 @@ class Outbox:
         return False
 
     def _fail_rejected(self, number: int, rejection: PublishError) -> None:
-        """Fails the event that violates the stream's contract, or else all pending events of the partition."""
+        """Fails the one event that the node refuses, or else all pending events of the partition."""
         partition, batch = self.partitions[number], self.partitions[number].window[0]
-        invalid = int(rejection.details.get("event_index", -1)) if rejection.reason == Reason.BAD_BATCH else -1
-        if not 0 <= invalid < batch.count or rejection.may_be_stored or partition.violations >= _MAX_VIOLATIONS:
+        invalid = invalid_event(rejection, batch.count)
+        if invalid is None or rejection.may_be_stored or partition.violations >= _MAX_VIOLATIONS:
             self._settle(batch, rejection)
             for later in partition.take_all():
                 may_be_stored = rejection.may_be_stored and later.tries > 0
@@ -279,14 +307,17 @@ class Outbox:
             return
         self.switch, self.key_partitions = None, switch.partitions if switch else len(self.partitions)
         if switch and not switch.repeat:
-            for batch in [batch for partition in self.partitions for batch in partition.in_doubt()]:
-                self._settle(batch, PublishError(switch.cause, may_be_stored=True))
+            self._fail_in_doubt(switch.cause)
         taken = [partition.take_all() for partition in self.partitions]
         del self.partitions[self.key_partitions :]
         self._sticky = self._scan = 0
         for number, batches in enumerate(taken):
             for batch in batches:
                 self._requeue(number, batch, switch.cause if switch else None)
+
+    def _fail_in_doubt(self, cause: MeridianError) -> None:
+        for batch in [batch for partition in self.partitions for batch in partition.in_doubt()]:
+            self._settle(batch, PublishError(cause, may_be_stored=True))
 
     def take_exclusion(self) -> MeridianError | None:
         """Returns the error that excludes the region, once resending cannot tell whether any batch was stored."""

@@ -38,6 +38,7 @@ class Batch:
         # Indexes of the events that have both a key and an explicit partition.
         self.pinned: set[int] = set()
         self.has_keys = self.is_closed = self.is_sent = self.was_first = self.must_move = False
+        self.has_delivery_times = False
         self.rejection: PublishError | None = None
         # The first event's position, an error, or the batch and index to which each event was moved.
         self.outcome: Ack | PublishError | list[tuple[Batch, int]] | None = None

@@ -11,7 +11,7 @@ from typing import Any, Generic, Literal, TypedDict, TypeVar, cast
 from typing_extensions import Self
 
 from . import _cursor, proto
-from ._clock import NO_DEADLINE, Deadline
+from ._clock import NO_DEADLINE, Deadline, elapsed_time
 from ._cluster import PROGRESS_TIMEOUT, Cluster
 from ._handle import AsyncHandle, BlockingHandle, deadline_after
 from ._records import decode_batch
@@ -20,11 +20,13 @@ from ._runtime import Signal, Waiter, drive, log
 from ._subscription import Chunk, Subscription
 from ._threads import call_soon
 from .errors import ClosedError, DecodeError, GapError, SettingsError, check_range
-from .events import AnyEvent, Event, Gap, Lane, T
+from .events import AnyEvent, Event, FilterFailure, Gap, Lane, T
 from .schemas import Schema
 
 Start = Literal["earliest", "latest"] | datetime
 GapPolicy = Literal["skip", "report", "stop"]
+# Minimum seconds between a reader's warnings about filter failures.
+_FILTER_WARNING_INTERVAL = 60
 
 
 class ReaderOptions(TypedDict, total=False):
@@ -43,6 +45,11 @@ class ReaderOptions(TypedDict, total=False):
     """Receives missing offsets, before `gap_policy` applies. Without a policy, iteration then continues."""
     on_decode_error: Callable[[DecodeError], object] | None
     """Receives events that do not match the schema. Without it, iteration raises the error."""
+    filter: str | None
+    """A CEL expression, such as `headers.type == "refund"`. The node sends only the events that match. A cursor does
+    not record it. A group is created with it, or must have the same. Without it, a member uses its group's filter."""
+    on_filter_failure: Callable[[FilterFailure], object] | None
+    """Receives events that were skipped because the filter could not be evaluated on them. They are also logged."""
 
 
 @dataclass(kw_only=True)
@@ -54,12 +61,16 @@ class ReaderConfig:
     gap_policy: GapPolicy | None = None
     on_gap: Callable[[Gap], object] | None = None
     on_decode_error: Callable[[DecodeError], object] | None = None
+    filter: str | None = None
+    on_filter_failure: Callable[[FilterFailure], object] | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.start, datetime) and self.start not in ("earliest", "latest"):
             raise SettingsError(f'invalid start {self.start!r}: expected "earliest", "latest" or a datetime')
         if self.gap_policy not in (None, "skip", "report", "stop"):
             raise SettingsError(f'invalid gap_policy {self.gap_policy!r}: expected "skip", "report" or "stop"')
+        if not isinstance(self.filter, str | None):
+            raise SettingsError(f"invalid filter {self.filter!r}: expected a CEL expression as str")
         check_range("buffer_bytes", self.buffer_bytes, 1, 1 << 30)
         check_range("progress_timeout", self.progress_timeout, 0.001, float("inf"))
 
@@ -99,6 +110,7 @@ class AsyncReader(AsyncHandle, ABC, Generic[T]):
         self._events: list[AnyEvent] = []
         self._progress = Progress()
         self._is_stopped = self._is_closed = self._is_waiting = self._is_exhausted = False
+        self._filter_failures, self._next_filter_warning = 0, 0.0
 
     @abstractmethod
     def _take(self) -> Event[T] | None:
@@ -209,6 +221,9 @@ class AsyncReader(AsyncHandle, ABC, Generic[T]):
     async def _load(self, subscription: Subscription) -> None:
         """Loads the first chunk, and only then removes it. After Ctrl-C in between, loading it again is harmless."""
         chunk = subscription.chunks[0]
+        if chunk.filter_failure:
+            await self._report_filter_failure(chunk.filter_failure)
+            return subscription.pop()
         progress = self._progress = self._progress_of(chunk.lane)
         if chunk.batch:
             events = decode_batch(chunk.batch, chunk.lane, chunk.base_offset)
@@ -234,6 +249,14 @@ class AsyncReader(AsyncHandle, ABC, Generic[T]):
         if gap and policy == "report":
             self._mark_processed()
             raise GapError(gap)
+
+    async def _report_filter_failure(self, failure: FilterFailure) -> None:
+        self._filter_failures += len(failure.offsets)
+        if (now := elapsed_time()) >= self._next_filter_warning:
+            self._next_filter_warning = now + _FILTER_WARNING_INTERVAL
+            log.warning("skipping events of stream %s (%d so far): %s", self._stream, self._filter_failures, failure)
+        if self._reading.on_filter_failure:
+            await self._call_back(self._reading.on_filter_failure, failure)
 
     async def _decode(self, decoder: Decoder) -> Event[T] | None:
         """Delivers the next typed event. If its schema cannot be fetched, the event stays undelivered."""

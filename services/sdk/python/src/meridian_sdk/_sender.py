@@ -10,13 +10,23 @@ from . import proto
 from ._clock import elapsed_time, running_time
 from ._cluster import PROGRESS_TIMEOUT, Cluster, backoff
 from ._compression import CODECS, Compression
-from ._grpc import PUBLISH_BATCHES, Call
+from ._grpc import PUBLISH_BATCHES, Call, Connection
+from ._idempotency import BacklogEvent, IdempotentOutbox
 from ._nodes import Node
-from ._outbox import Outbox, Switch, excludes_region
+from ._outbox import Switch, excludes_region
 from ._partition import Session
 from ._runtime import Resource, Signal, log
 from ._threads import Wakeup, native_lock
-from .errors import UNAVAILABLE, ClosedError, MeridianError, SettingsError, UnreachableError, check_range
+from .errors import (
+    UNAVAILABLE,
+    ClosedError,
+    MeridianError,
+    SettingsError,
+    UnreachableError,
+    check_range,
+    explain_unimplemented,
+    is_transport_error,
+)
 from .reasons import Reason
 
 FAILOVER_TIMEOUT = 10.0
@@ -60,7 +70,7 @@ class Sender(Resource):
         self._cluster, self._name, self._config = cluster, name, config
         # Guards `outbox` and `is_closed`, which application threads also use.
         self.lock = native_lock()
-        self.outbox = Outbox(name, config.batch_bytes)
+        self.outbox = IdempotentOutbox(name, config.batch_bytes)
         self.is_closed = False
         # Size limit of an event. 0 until the stream has been looked up.
         self.event_limit = 0
@@ -175,26 +185,77 @@ class Sender(Resource):
             self._wakeup = call.wakeup
             while self.outbox.used_bytes or not self.is_closed:
                 self._receive(node, call)
-                await self._send(call)
+                with self.lock:
+                    self._check_connection()
+                    has_released = self.outbox.release_backlog()
+                    events = self.outbox.next_call(now := running_time())
+                if has_released:
+                    self.settled.notify()
+                await (self._publish_once(node, connection, call, events) if events else self._send(call, now))
+
+    def _check_connection(self) -> None:
+        """Raises an error if the publisher should try another node or region."""
+        outbox = self.outbox
+        if error := self._check_progress() or outbox.take_exclusion():
+            raise error
+        keeps_rejecting = outbox.retryable_errors >= _MAX_RETRYABLE_ERRORS and not outbox.attempts
+        if outbox.last_error and (keeps_rejecting or self._is_cut_off_from_home()):
+            raise MeridianError(outbox.last_error.reason, outbox.last_error.message, code=UNAVAILABLE)
+
+    def _record_response(self, node: Node) -> None:
+        if not self._has_response:
+            self._has_response = True
+            self._cluster.record_success(node)
+
+    def _address(self, request: proto.PublishBatchesRequest | proto.PublishOnceRequest) -> None:
+        """Sets a request's stream and durability."""
+        request.stream.CopyFrom(self._stream.name)
+        if regions := self._config.regions:
+            request.durability.level, request.durability.regions = proto.Durability.LEVEL_REGIONS, regions
+            request.deadline_ms = int(self._config.regions_within * 1000)
+
+    async def _publish_once(
+        self,
+        node: Node,
+        connection: Connection,
+        batches: Call[proto.PublishBatchesResponse],
+        events: list[BacklogEvent],
+    ) -> None:
+        """Makes one call. The stream of batches stays open, and interrupts the call when the node ends it."""
+        request = proto.PublishOnceRequest(stream_id=self.outbox.stream_id, events=[each.message() for each in events])
+        self._address(request)
+        call = await connection.open(proto.METHODS[proto.PublishOnceRequest][0], proto.PublishResponse)
+        call.wakeup = batches.wakeup
+        call.send(request, is_last=True)
+        while not call.error:
+            self._receive(node, batches)
+            with self.lock:
+                self._check_connection()
+            await call.wakeup.wait(1)
+        error = explain_unimplemented(call.error, "idempotency keys")
+        is_unserved = is_transport_error(error) or error.reason in (Reason.UNAUTHENTICATED, Reason.NOT_READY)
+        response = call.poll() if call.is_ok else None
+        if response is None and is_unserved and not excludes_region(error):
+            raise error
+        self._record_response(node)
+        with self.lock:
+            if response is None:
+                self.outbox.on_call_errors(running_time(), [error] * len(events))
+            else:
+                self.outbox.on_call_response(running_time(), len(events), response)
+        self.settled.notify()
 
     def _receive(self, node: Node, call: Call[proto.PublishBatchesResponse]) -> None:
         while (response := call.poll()) is not None:
-            if not self._has_response:
-                self._has_response = True
-                self._cluster.record_success(node)
+            self._record_response(node)
             with self.lock:
                 self.outbox.on_response(running_time(), response)
             self.settled.notify()
 
-    async def _send(self, call: Call[proto.PublishBatchesResponse]) -> None:
+    async def _send(self, call: Call[proto.PublishBatchesResponse], now: float) -> None:
         """Sends the next batch, or waits until there may be one."""
-        outbox, config, now = self.outbox, self._config, running_time()
+        outbox, config = self.outbox, self._config
         with self.lock:
-            if error := self._check_progress() or outbox.take_exclusion():
-                raise error
-            keeps_rejecting = outbox.retryable_errors >= _MAX_RETRYABLE_ERRORS and not outbox.attempts
-            if outbox.last_error and (keeps_rejecting or self._is_cut_off_from_home()):
-                raise MeridianError(outbox.last_error.reason, outbox.last_error.message, code=UNAVAILABLE)
             idle_before = elapsed_time() - _SESSION_IDLE_TIMEOUT
             for partition in outbox.partitions:
                 if partition.last_used_at < idle_before and not partition.window:
@@ -209,17 +270,17 @@ class Sender(Resource):
         elif due:
             request, batch = due
             outbox.partitions[request.partition].last_used_at = elapsed_time()
-            request.stream.CopyFrom(self._stream.name)
-            request.batch = batch.encode(config.compression)
-            if config.regions:
-                request.durability.level, request.durability.regions = proto.Durability.LEVEL_REGIONS, config.regions
-                request.deadline_ms = int(config.regions_within * 1000)
+            self._address(request)
+            if batch.has_delivery_times:
+                request.batch_with_delivery_times = batch.encode(config.compression)
+            else:
+                request.batch = batch.encode(config.compression)
             call.send(request)
             # Let heartbeats and other publishers run.
             await asyncio.sleep(0)
         elif not (is_idle and self.is_closed):
-            pauses = [left for each in outbox.partitions if (left := each.next_deadline() - now) > 0]
-            await call.wakeup.wait(min([1, *pauses]))
+            deadlines = [outbox.resume_at, *(each.next_deadline() for each in outbox.partitions)]
+            await call.wakeup.wait(min([1, *(at - now for at in deadlines if at > now)]))
 
     def _may_have_home(self) -> bool:
         return self._stream.HasField("home") or self._stream.id != self.outbox.stream_id

@@ -15,7 +15,7 @@ from ._grpc import MAX_MESSAGE_BYTES, SUBSCRIBE, Call
 from ._nodes import Node
 from ._runtime import Signal, log
 from .errors import MeridianError
-from .events import Gap, Lane, lane_of
+from .events import FilterFailure, Gap, Lane, lane_of
 from .reasons import Reason
 
 _RECREATE_TIMEOUT = 2.0
@@ -32,6 +32,8 @@ class Chunk(NamedTuple):
     hlc: int = 0
     stream_offset_delta: int | None = None
     gap: Gap | None = None
+    # If set, the chunk has no offsets.
+    filter_failure: FilterFailure | None = None
 
 
 def report_stalls(known: set[str], stalled: list[proto.StalledTransaction]) -> set[str]:
@@ -97,6 +99,8 @@ class Subscription:
                 except MeridianError as error:
                     if self._received > received:
                         repairs.succeed(node)
+                    if self._start.filter and error.reason == Reason.INVALID_ARGUMENT:
+                        error = await self._explain_refusal(node, error)
                     if error.reason == Reason.DAMAGED and error.code:
                         error.retry_after = 0.5
                         await repairs.pause(node, error, retry=True)
@@ -112,6 +116,14 @@ class Subscription:
             self.has_ended = True
             self._changed.notify()
 
+    async def _explain_refusal(self, node: Node, refusal: MeridianError) -> MeridianError:
+        """Returns a clearer error if the node is too old for filters."""
+        try:
+            await self._cluster.check_filter(node, self._start.filter)
+        except MeridianError as error:
+            return error if error.reason == Reason.VERSION_UNSUPPORTED else refusal
+        return refusal
+
     async def _read(self, node: Node, retries: Retries, may_move: bool) -> bool:
         """Returns true once the subscription is complete, or false if it should move to the client's zone."""
         request = proto.SubscribeRequest(start=self._start)
@@ -124,7 +136,7 @@ class Subscription:
             # Chunks from an earlier connection still count against the buffer.
             request.start.credit_bytes = max(self._taken + self._start.credit_bytes - self._received, 1)
             self._call, self._granted = call, self._received + request.start.credit_bytes
-            call.send(request)
+            call.send(proto.SubscribeRequest(filtered_start=request.start) if self._start.filter else request)
             while True:
                 response = await call.receive()
                 if response.HasField("started"):
@@ -161,6 +173,12 @@ class Subscription:
             self._push(Chunk(gap.lane, gap.first, gap.next, gap=gap))
         elif kind == "skipped":
             self._push(Chunk(lane_of(response.skipped.lane), response.skipped.first, response.skipped.next))
+        elif kind == "filter_failure":
+            lane, failure = lane_of(response.filter_failure.lane), response.filter_failure
+            offsets = tuple(offset for offset in failure.offsets if offset >= self._offsets.get(lane, 0))
+            if offsets and (not self._partitions or lane.partition in self._partitions):
+                self.chunks.append(Chunk(lane, 0, 0, filter_failure=FilterFailure(lane, offsets, failure.reason)))
+                self._changed.notify()
         elif kind == "mark":
             for lane, offset in _cursor.decode(response.mark.cursor)[1].items():
                 self._push(Chunk(lane, offset, offset))

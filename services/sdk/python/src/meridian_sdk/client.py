@@ -207,15 +207,25 @@ class AsyncClient(AsyncHandle):
         await self._waiter.run(self._cluster.retry(attempt, deadline))
 
     async def put_queue(
-        self, /, stream: str, queue: str, *, timeout: float | None = None, **settings: Any
+        self, /, stream: str, queue: str, *, filter: str | None = None, timeout: float | None = None, **settings: Any
     ) -> proto.QueueSettings:
-        """Creates a queue, or replaces its settings: the fields of `proto.QueueSettings`."""
+        """Creates a queue, or replaces its settings: the fields of `proto.QueueSettings`.
+
+        With `filter`, a CEL expression, the queue delivers only matching events. "" removes it, and None keeps it.
+        """
         reference, wanted = proto.StreamRef(stream=stream), _settings(proto.QueueSettings, **settings)
-        request = proto.PutQueueRequest(stream=reference, group=queue, settings=wanted)
-        return (await self.call(request, timeout=timeout)).settings
+        request = proto.PutQueueRequest(stream=reference, group=queue, settings=wanted, filter=filter)
+        deadline = deadline_after(timeout)
+
+        async def check_filter(node: Node) -> None:
+            await self._cluster.check_filter(node, request.filter, deadline.limit(ATTEMPT_TIMEOUT))
+
+        if filter:
+            await self._waiter.run(self._cluster.retry(check_filter, deadline))
+        return (await self.call(request, timeout=deadline.left)).settings
 
     async def ensure_queue(
-        self, /, stream: str, queue: str, *, timeout: float | None = None, **settings: Any
+        self, /, stream: str, queue: str, *, filter: str | None = None, timeout: float | None = None, **settings: Any
     ) -> proto.QueueSettings:
         """Returns a queue's current settings, and creates it with these if it is missing. For start-up code."""
         # A misspelt setting also fails if the queue exists.
@@ -227,7 +237,7 @@ class AsyncClient(AsyncHandle):
         except MeridianError as error:
             if error.reason != Reason.GROUP_NOT_FOUND:
                 raise
-        return await self.put_queue(stream, queue, timeout=deadline.left, **settings)
+        return await self.put_queue(stream, queue, filter=filter, timeout=deadline.left, **settings)
 
     async def redrive(
         self, stream: str, queue: str, *, max_events: int = 0, timeout: float | None = None

@@ -81,6 +81,7 @@ class AsyncConsumer(AsyncReader[T], Resource):
                 stream=proto.StreamRef(stream=self._stream),
                 credit_bytes=int(config.buffer_bytes),
                 latest_by_key=config.latest_by_key,
+                filter=config.filter,
                 not_before_ms=config.start_ms,
                 accepts_translated_cursor=True,
             )

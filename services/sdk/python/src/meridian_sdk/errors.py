@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from .events import Event, Gap
 
 # gRPC status codes.
-UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE = 2, 4, 8, 14
+UNKNOWN, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNIMPLEMENTED, UNAVAILABLE = 2, 4, 8, 12, 14
 
 
 class MeridianError(Exception):
@@ -121,6 +121,14 @@ def from_message(error: proto.Error) -> MeridianError:
 
 def protocol_error(problem: str) -> MeridianError:
     return MeridianError(Reason.FOREIGN, f"protocol error: {problem}")
+
+
+def explain_unimplemented(error: MeridianError, feature: str) -> MeridianError:
+    """Replaces the error of a call that nodes before 0.4.0 do not have."""
+    if error.code != UNIMPLEMENTED:
+        return error
+    message = f"the node does not support {feature}, which need release 0.4.0 or later; upgrade all nodes"
+    return MeridianError(Reason.VERSION_UNSUPPORTED, message, code=error.code)
 
 
 def is_transport_error(error: MeridianError) -> bool:

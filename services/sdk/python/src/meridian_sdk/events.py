@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T", default=bytes)
 Headers = Sequence[tuple[str, bytes | None]]
+DELIVER_AT_HEADER = "meridian-deliver-at"
 
 
 class Lane(NamedTuple):
@@ -40,6 +41,33 @@ class Ack(NamedTuple):
     """The regions that are known to have the event."""
     missing_regions: int
     """The number of required regions that did not confirm the event in time. Mirroring continues."""
+
+    @property
+    def duplicate(self) -> bool:
+        """Whether the event was already stored: by an attempt whose response was lost, or under its idempotency key."""
+        return False
+
+
+class _DuplicateAck(Ack):
+    """A fifth field in `Ack` would break programs that unpack it."""
+
+    __slots__ = ()
+
+    @property
+    def duplicate(self) -> bool:
+        return True
+
+
+class FilterFailure(NamedTuple):
+    """Events that were not delivered, because the filter could not be evaluated on them."""
+
+    lane: Lane
+    offsets: tuple[int, ...]
+    reason: str
+    """Why the first event could not be evaluated."""
+
+    def __str__(self) -> str:
+        return f"the filter failed on offset {self.offsets[0]} of lane {self.lane}: {self.reason}"
 
 
 class Gap(NamedTuple):
@@ -110,6 +138,11 @@ AnyEvent = Event[Any]
 def lane_of(message: proto.Lane) -> Lane:
     origin = message.origin
     return Lane(message.stream_id, origin.region, origin.incarnation, message.partition)
+
+
+def ack_of(position: proto.Position, is_duplicate: bool) -> Ack:
+    kind = _DuplicateAck if is_duplicate else Ack
+    return kind(lane_of(position.lane), position.offset, tuple(position.regions), position.missing_regions)
 
 
 def lane_message(lane: Lane) -> proto.Lane:

@@ -236,6 +236,7 @@ class AsyncGroupConsumer(AsyncReader[T]):
                 credit_bytes=int(self._config.buffer_bytes),
                 only_partitions=[each.partition for each in readable],
                 assigned_stream_partitions=member.stream_partitions,
+                filter=member.filter,
             )
             if readable:
                 self._subscribe(Subscription(self._cluster, start, self._changed, self._config.progress_timeout, False))

@@ -255,11 +255,12 @@ class StreamSettings(Message):
     max_compaction_lag_ms: int
     local_retention_ms: int
     local_retention_bytes: int
+    idempotency_window_ms: int
     regions: StreamRegions
     priority: int
     dead_letters_of: str
     home: HomeSettings
-    def __init__(self, *, partitions: int | None = ..., retention_ms: int | None = ..., retention_bytes: int | None = ..., labels: Mapping[str, str] | None = ..., region_retention: Mapping[str, RegionRetention] | None = ..., min_regions: int | None = ..., deletion_protection: bool | None = ..., max_message_bytes: int | None = ..., cleanup_policy: int | None = ..., log_compaction: bool | None = ..., delete_retention_ms: int | None = ..., min_compaction_lag_ms: int | None = ..., max_compaction_lag_ms: int | None = ..., local_retention_ms: int | None = ..., local_retention_bytes: int | None = ..., regions: StreamRegions | None = ..., priority: int | None = ..., dead_letters_of: str | None = ..., home: HomeSettings | None = ...) -> None: ...
+    def __init__(self, *, partitions: int | None = ..., retention_ms: int | None = ..., retention_bytes: int | None = ..., labels: Mapping[str, str] | None = ..., region_retention: Mapping[str, RegionRetention] | None = ..., min_regions: int | None = ..., deletion_protection: bool | None = ..., max_message_bytes: int | None = ..., cleanup_policy: int | None = ..., log_compaction: bool | None = ..., delete_retention_ms: int | None = ..., min_compaction_lag_ms: int | None = ..., max_compaction_lag_ms: int | None = ..., local_retention_ms: int | None = ..., local_retention_bytes: int | None = ..., idempotency_window_ms: int | None = ..., regions: StreamRegions | None = ..., priority: int | None = ..., dead_letters_of: str | None = ..., home: HomeSettings | None = ...) -> None: ...
 
 class LogCompactionStatus(Message):
     STATE_UNSPECIFIED: int
@@ -561,6 +562,19 @@ class PublishRequest(_Request[PublishResponse]):
     stream_id: int
     def __init__(self, *, stream: StreamRef | None = ..., events: Iterable[Event] | None = ..., durability: Durability | None = ..., deadline_ms: int | None = ..., producer: Producer | None = ..., stream_id: int | None = ...) -> None: ...
 
+class PublishOnceRequest(_Request[PublishResponse]):
+    stream: StreamRef
+    events: RepeatedCompositeFieldContainer[IdempotentEvent]
+    durability: Durability
+    deadline_ms: int
+    stream_id: int
+    def __init__(self, *, stream: StreamRef | None = ..., events: Iterable[IdempotentEvent] | None = ..., durability: Durability | None = ..., deadline_ms: int | None = ..., stream_id: int | None = ...) -> None: ...
+
+class IdempotentEvent(Message):
+    idempotency_key: str
+    event: Event
+    def __init__(self, *, idempotency_key: str | None = ..., event: Event | None = ...) -> None: ...
+
 class PublishResponse(Message):
     results: RepeatedCompositeFieldContainer[EventResult]
     def __init__(self, *, results: Iterable[EventResult] | None = ...) -> None: ...
@@ -568,7 +582,8 @@ class PublishResponse(Message):
 class EventResult(Message):
     position: Position
     error: Error
-    def __init__(self, *, position: Position | None = ..., error: Error | None = ...) -> None: ...
+    duplicate: bool
+    def __init__(self, *, position: Position | None = ..., error: Error | None = ..., duplicate: bool | None = ...) -> None: ...
 
 class PublishBatchesRequest(Message):
     request_id: int
@@ -580,7 +595,8 @@ class PublishBatchesRequest(Message):
     partitions: int
     stream_id: int
     abandon_term: int
-    def __init__(self, *, request_id: int | None = ..., stream: StreamRef | None = ..., partition: int | None = ..., batch: bytes | None = ..., durability: Durability | None = ..., deadline_ms: int | None = ..., partitions: int | None = ..., stream_id: int | None = ..., abandon_term: int | None = ...) -> None: ...
+    batch_with_delivery_times: bytes
+    def __init__(self, *, request_id: int | None = ..., stream: StreamRef | None = ..., partition: int | None = ..., batch: bytes | None = ..., durability: Durability | None = ..., deadline_ms: int | None = ..., partitions: int | None = ..., stream_id: int | None = ..., abandon_term: int | None = ..., batch_with_delivery_times: bytes | None = ...) -> None: ...
 
 class PublishBatchesResponse(Message):
     request_id: int
@@ -607,7 +623,8 @@ class InitProducerResponse(Message):
 class SubscribeRequest(Message):
     start: SubscribeStart
     credit: Credit
-    def __init__(self, *, start: SubscribeStart | None = ..., credit: Credit | None = ...) -> None: ...
+    filtered_start: SubscribeStart
+    def __init__(self, *, start: SubscribeStart | None = ..., credit: Credit | None = ..., filtered_start: SubscribeStart | None = ...) -> None: ...
 
 class SubscribeStart(Message):
     FORMAT_UNSPECIFIED: int
@@ -628,7 +645,8 @@ class SubscribeStart(Message):
     assigned_stream_partitions: int
     accepts_translated_cursor: bool
     initial_purge_generation: int
-    def __init__(self, *, stream: StreamRef | None = ..., earliest: Earliest | None = ..., latest: Latest | None = ..., time_ms: int | None = ..., cursor: bytes | None = ..., credit_bytes: int | None = ..., not_before_ms: int | None = ..., stream_id: int | None = ..., deleted: bool | None = ..., format: int | None = ..., max_message_bytes: int | None = ..., latest_by_key: bool | None = ..., only_partitions: Iterable[int] | None = ..., assigned_stream_partitions: int | None = ..., accepts_translated_cursor: bool | None = ..., initial_purge_generation: int | None = ...) -> None: ...
+    filter: str
+    def __init__(self, *, stream: StreamRef | None = ..., earliest: Earliest | None = ..., latest: Latest | None = ..., time_ms: int | None = ..., cursor: bytes | None = ..., credit_bytes: int | None = ..., not_before_ms: int | None = ..., stream_id: int | None = ..., deleted: bool | None = ..., format: int | None = ..., max_message_bytes: int | None = ..., latest_by_key: bool | None = ..., only_partitions: Iterable[int] | None = ..., assigned_stream_partitions: int | None = ..., accepts_translated_cursor: bool | None = ..., initial_purge_generation: int | None = ..., filter: str | None = ...) -> None: ...
 
 class Earliest(Message):
     def __init__(self) -> None: ...
@@ -647,16 +665,18 @@ class SubscribeResponse(Message):
     mark: Mark
     skipped: Skipped
     events: Events
-    def __init__(self, *, started: SubscribeStarted | None = ..., batch: Batch | None = ..., gap: Gap | None = ..., mark: Mark | None = ..., skipped: Skipped | None = ..., events: Events | None = ...) -> None: ...
+    filter_failure: FilterFailure
+    def __init__(self, *, started: SubscribeStarted | None = ..., batch: Batch | None = ..., gap: Gap | None = ..., mark: Mark | None = ..., skipped: Skipped | None = ..., events: Events | None = ..., filter_failure: FilterFailure | None = ...) -> None: ...
 
 class SubscribeStarted(Message):
     stream_id: int
     partitions: int
     cursor: bytes
     latest_by_key: bool
+    filtered: bool
     cursor_translated: bool
     initial_purge_generation: int
-    def __init__(self, *, stream_id: int | None = ..., partitions: int | None = ..., cursor: bytes | None = ..., latest_by_key: bool | None = ..., cursor_translated: bool | None = ..., initial_purge_generation: int | None = ...) -> None: ...
+    def __init__(self, *, stream_id: int | None = ..., partitions: int | None = ..., cursor: bytes | None = ..., latest_by_key: bool | None = ..., filtered: bool | None = ..., cursor_translated: bool | None = ..., initial_purge_generation: int | None = ...) -> None: ...
 
 class Batch(Message):
     lane: Lane
@@ -696,6 +716,12 @@ class Skipped(Message):
     first: int
     next: int
     def __init__(self, *, lane: Lane | None = ..., first: int | None = ..., next: int | None = ...) -> None: ...
+
+class FilterFailure(Message):
+    lane: Lane
+    offsets: RepeatedScalarFieldContainer[int]
+    reason: str
+    def __init__(self, *, lane: Lane | None = ..., offsets: Iterable[int] | None = ..., reason: str | None = ...) -> None: ...
 
 class Mark(Message):
     cursor: bytes
@@ -742,12 +768,14 @@ class PutQueueRequest(_Request[PutQueueResponse]):
     settings: QueueSettings
     start_cursor: bytes
     start_latest: bool
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., settings: QueueSettings | None = ..., start_cursor: bytes | None = ..., start_latest: bool | None = ...) -> None: ...
+    filter: str
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., settings: QueueSettings | None = ..., start_cursor: bytes | None = ..., start_latest: bool | None = ..., filter: str | None = ...) -> None: ...
 
 class PutQueueResponse(Message):
     settings: QueueSettings
     existed: bool
-    def __init__(self, *, settings: QueueSettings | None = ..., existed: bool | None = ...) -> None: ...
+    filter: str
+    def __init__(self, *, settings: QueueSettings | None = ..., existed: bool | None = ..., filter: str | None = ...) -> None: ...
 
 class ReceiveRequest(_Request[ReceiveResponse]):
     stream: StreamRef
@@ -834,6 +862,22 @@ class GetQueuedEventResponse(Message):
     behind_lane: Lane
     def __init__(self, *, state: int | None = ..., worker: str | None = ..., until_ms: int | None = ..., tries: int | None = ..., reason: str | None = ..., behind: int | None = ..., behind_lane: Lane | None = ...) -> None: ...
 
+class ListScheduledEventsRequest(_Request[ListScheduledEventsResponse]):
+    stream: StreamRef
+    group: str
+    limit: int
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., limit: int | None = ...) -> None: ...
+
+class ListScheduledEventsResponse(Message):
+    events: RepeatedCompositeFieldContainer[ScheduledEvent]
+    def __init__(self, *, events: Iterable[ScheduledEvent] | None = ...) -> None: ...
+
+class ScheduledEvent(Message):
+    lane: Lane
+    offset: int
+    deliver_at_ms: int
+    def __init__(self, *, lane: Lane | None = ..., offset: int | None = ..., deliver_at_ms: int | None = ...) -> None: ...
+
 class RedriveRequest(_Request[RedriveResponse]):
     stream: StreamRef
     group: str
@@ -854,7 +898,9 @@ class QueueCounts(Message):
     redriven: int
     lost: int
     dropped: int
-    def __init__(self, *, leased: int | None = ..., delayed: int | None = ..., behind_keys: int | None = ..., dead: int | None = ..., redriven: int | None = ..., lost: int | None = ..., dropped: int | None = ...) -> None: ...
+    scheduled: int
+    due: int
+    def __init__(self, *, leased: int | None = ..., delayed: int | None = ..., behind_keys: int | None = ..., dead: int | None = ..., redriven: int | None = ..., lost: int | None = ..., dropped: int | None = ..., scheduled: int | None = ..., due: int | None = ...) -> None: ...
 
 class ShareGroupSettings(Message):
     group: str
@@ -908,7 +954,9 @@ class HeartbeatRequest(_Request[HeartbeatResponse]):
     subscribed_origins: RepeatedCompositeFieldContainer[Origin]
     uncommitted_partitions: RepeatedScalarFieldContainer[int]
     received_hlc: int
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., member: str | None = ..., instance: str | None = ..., host: str | None = ..., holds: Iterable[HeldPartition] | None = ..., leaves: bool | None = ..., session_timeout_ms: int | None = ..., wait_ms: int | None = ..., generation: int | None = ..., start: GroupStart | None = ..., scope: int | None = ..., subscribed_origins: Iterable[Origin] | None = ..., uncommitted_partitions: Iterable[int] | None = ..., received_hlc: int | None = ...) -> None: ...
+    filter: str
+    applies_filter: bool
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., member: str | None = ..., instance: str | None = ..., host: str | None = ..., holds: Iterable[HeldPartition] | None = ..., leaves: bool | None = ..., session_timeout_ms: int | None = ..., wait_ms: int | None = ..., generation: int | None = ..., start: GroupStart | None = ..., scope: int | None = ..., subscribed_origins: Iterable[Origin] | None = ..., uncommitted_partitions: Iterable[int] | None = ..., received_hlc: int | None = ..., filter: str | None = ..., applies_filter: bool | None = ...) -> None: ...
 
 class AssignedPartition(Message):
     partition: int
@@ -927,7 +975,8 @@ class HeartbeatResponse(Message):
     active_region: str
     stream_partitions: int
     assignment_units: int
-    def __init__(self, *, stream_id: int | None = ..., generation: int | None = ..., partitions: Iterable[AssignedPartition] | None = ..., cursor: bytes | None = ..., next_within_ms: int | None = ..., active_region: str | None = ..., stream_partitions: int | None = ..., assignment_units: int | None = ...) -> None: ...
+    filter: str
+    def __init__(self, *, stream_id: int | None = ..., generation: int | None = ..., partitions: Iterable[AssignedPartition] | None = ..., cursor: bytes | None = ..., next_within_ms: int | None = ..., active_region: str | None = ..., stream_partitions: int | None = ..., assignment_units: int | None = ..., filter: str | None = ...) -> None: ...
 
 class CommitRequest(_Request[CommitResponse]):
     stream: StreamRef
@@ -954,12 +1003,20 @@ class CreateGroupRequest(_Request[CreateGroupResponse]):
     group: str
     start: GroupStart
     scope: int
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., start: GroupStart | None = ..., scope: int | None = ...) -> None: ...
+    filter: str
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., start: GroupStart | None = ..., scope: int | None = ..., filter: str | None = ...) -> None: ...
 
 class CreateGroupResponse(Message):
     group: Group
     existed: bool
     def __init__(self, *, group: Group | None = ..., existed: bool | None = ...) -> None: ...
+
+class CheckFilterRequest(_Request[CheckFilterResponse]):
+    filter: str
+    def __init__(self, *, filter: str | None = ...) -> None: ...
+
+class CheckFilterResponse(Message):
+    def __init__(self) -> None: ...
 
 class UpdateGroupRequest(_Request[UpdateGroupResponse]):
     stream: StreamRef
@@ -967,7 +1024,8 @@ class UpdateGroupRequest(_Request[UpdateGroupResponse]):
     scope: int
     deletion_protection: bool
     majority_lease: bool
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., deletion_protection: bool | None = ..., majority_lease: bool | None = ...) -> None: ...
+    filter: str
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., deletion_protection: bool | None = ..., majority_lease: bool | None = ..., filter: str | None = ...) -> None: ...
 
 class UpdateGroupResponse(Message):
     changed: bool
@@ -1001,7 +1059,8 @@ class Group(Message):
     queue_idle_ms: int
     subscribed_origins: RepeatedCompositeFieldContainer[Origin]
     majority_lease: bool
-    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., active_region: str | None = ..., members: Iterable[GroupMember] | None = ..., partitions: Iterable[GroupPartition] | None = ..., cursor: bytes | None = ..., lag: GroupLag | None = ..., generation: int | None = ..., created_ms: int | None = ..., committed_ms: int | None = ..., queue: QueueSettings | None = ..., queue_counts: QueueCounts | None = ..., committed: Iterable[CommittedLane] | None = ..., deletion_protection: bool | None = ..., queue_idle_ms: int | None = ..., subscribed_origins: Iterable[Origin] | None = ..., majority_lease: bool | None = ...) -> None: ...
+    filter: str
+    def __init__(self, *, stream: StreamRef | None = ..., group: str | None = ..., scope: int | None = ..., active_region: str | None = ..., members: Iterable[GroupMember] | None = ..., partitions: Iterable[GroupPartition] | None = ..., cursor: bytes | None = ..., lag: GroupLag | None = ..., generation: int | None = ..., created_ms: int | None = ..., committed_ms: int | None = ..., queue: QueueSettings | None = ..., queue_counts: QueueCounts | None = ..., committed: Iterable[CommittedLane] | None = ..., deletion_protection: bool | None = ..., queue_idle_ms: int | None = ..., subscribed_origins: Iterable[Origin] | None = ..., majority_lease: bool | None = ..., filter: str | None = ...) -> None: ...
 
 class CommittedLane(Message):
     lane: Lane

@@ -7,6 +7,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
+from datetime import datetime, timedelta, timezone
 from functools import partial
 from typing import Any, Generic, TypedDict
 
@@ -17,13 +18,14 @@ from ._clock import NO_DEADLINE, Deadline
 from ._cluster import Cluster
 from ._compression import Compression
 from ._handle import AsyncHandle, BlockingHandle, blocking, blocks_close, deadline_after
+from ._idempotency import BacklogEvent
 from ._partition import Batch
 from ._registry import Encoder
 from ._runtime import IoThread, Waiter, drive, log
 from ._sender import PublisherConfig, Sender
 from ._threads import call_soon
 from .errors import ClosedError, MeridianError, PublishError
-from .events import Ack, Headers
+from .events import DELIVER_AT_HEADER, Ack, Headers
 from .reasons import Reason
 from .schemas import Schema
 
@@ -31,6 +33,9 @@ Data = bytes | bytearray | memoryview | str
 V = TypeVar("V", default=Data)
 HeaderInput = Mapping[str, Data | None] | Iterable[tuple[str, Data | None]]
 _MAX_HEADERS = 1024
+_MAX_IDEMPOTENCY_KEY_BYTES = 256
+_MAX_DELIVERY_DELAY = timedelta(days=30)
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 
 class PublisherOptions(TypedDict, total=False):
@@ -59,6 +64,11 @@ class EventOptions(TypedDict, total=False):
     headers: HeaderInput
     timestamp_ms: int | None
     partition: int | None
+    idempotency_key: str | None
+    """Makes it safe to publish the event again, also from another process. Within the stream's idempotency window, a
+    repeat stores nothing, and its `Ack` has the first position and `duplicate`. 1 to 256 bytes."""
+    deliver_at: datetime | None
+    """The time before which work queues do not deliver the event: with a time zone, and at most 30 days ahead."""
 
 
 class Delivery:
@@ -93,7 +103,7 @@ class Delivery:
         while True:
             batch, index = self._locate()
             if isinstance(outcome := batch.outcome, Ack):
-                return Ack(outcome.lane, outcome.offset + index, outcome.regions, outcome.missing_regions)
+                return type(outcome)(outcome.lane, outcome.offset + index, outcome.regions, outcome.missing_regions)
             if isinstance(outcome, PublishError):
                 batch.reported.add(index)
                 raise PublishError(outcome, outcome.may_be_stored)
@@ -158,6 +168,25 @@ def _invalid(reason: str, message: str) -> PublishError:
     return PublishError(MeridianError(reason, message))
 
 
+def _with_delivery_time(headers: Headers, at: object) -> Headers:
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise TypeError(f"invalid deliver_at {at!r}: expected a datetime with a time zone")
+    if at - datetime.now(timezone.utc) > _MAX_DELIVERY_DELAY:
+        raise _invalid(Reason.INVALID_ARGUMENT, f"invalid deliver_at {at}: expected a time at most 30 days ahead")
+    # Rounding up keeps the job from being early.
+    milliseconds = max(-((_EPOCH - at) // timedelta(milliseconds=1)), 0)
+    return [*(each for each in headers if each[0] != DELIVER_AT_HEADER), (DELIVER_AT_HEADER, b"%d" % milliseconds)]
+
+
+def _size_of_idempotency_key(key: object) -> int:
+    if not isinstance(key, str):
+        raise TypeError(f"invalid idempotency_key: expected str, got {type(key).__name__}")
+    if not 1 <= (size := len(key.encode())) <= _MAX_IDEMPOTENCY_KEY_BYTES:
+        message = f"invalid idempotency_key of {size} bytes: expected 1 to {_MAX_IDEMPOTENCY_KEY_BYTES} bytes"
+        raise _invalid(Reason.INVALID_ARGUMENT, message)
+    return size
+
+
 class AsyncPublisher(AsyncHandle, Generic[V]):
     """Publishes to one stream. Each event is stored once, and the events of a partition keep their order.
 
@@ -192,7 +221,14 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
 
     @blocks_close("a signal handler that interrupts send cannot flush or close; call sys.exit(), which flushes")
     def _try_send(
-        self, value: Any, key: Any = None, headers: Any = (), timestamp_ms: Any = None, partition: Any = None
+        self,
+        value: Any,
+        key: Any = None,
+        headers: Any = (),
+        timestamp_ms: Any = None,
+        partition: Any = None,
+        idempotency_key: Any = None,
+        deliver_at: Any = None,
     ) -> Delivery | None:
         """Queues an event, unless the caller must wait first."""
         sender = self._sender
@@ -208,6 +244,8 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
         size = (len(value) if value else 0) + (len(key) if key else 0)
         if headers:
             headers = _to_headers(headers)
+        if deliver_at is not None:
+            headers = _with_delivery_time(headers or (), deliver_at)
         if _tracing.MODULE in sys.modules:
             headers = _tracing.inject(headers or ())
         # A node would reject the whole batch of an event that exceeds a limit.
@@ -221,13 +259,24 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
             timestamp_ms = time.time_ns() // 1_000_000
         elif not isinstance(timestamp_ms, int) or not 0 <= timestamp_ms < 1 << 48:
             raise _invalid(Reason.INVALID_ARGUMENT, f"invalid timestamp_ms {timestamp_ms!r}: expected Unix time as int")
+        if idempotency_key is not None:
+            size += _size_of_idempotency_key(idempotency_key)
         with sender.lock:
             if sender.is_closed:
                 return None
-            if partition is not None and not (isinstance(partition, int) and 0 <= partition < len(outbox.partitions)):
-                message = f"invalid partition {partition!r}: expected 0 to {len(outbox.partitions) - 1}"
-                raise _invalid(Reason.NO_SUCH_PARTITION, message)
-            place = outbox.add(key, value, headers, timestamp_ms, size, partition)
+            if partition is not None:
+                # Only the responses to batches report added partitions, so the node checks those of other events.
+                count = len(outbox.partitions)
+                if not (isinstance(partition, int) and 0 <= partition < (1 << 32 if idempotency_key else count)):
+                    message = f"invalid partition {partition!r}: expected 0 to {count - 1}"
+                    raise _invalid(Reason.NO_SUCH_PARTITION, message)
+            if idempotency_key is None and not outbox.backlog:
+                place = outbox.add(key, value, headers, timestamp_ms, size, partition)
+            else:
+                event = BacklogEvent(
+                    Batch(0), idempotency_key, key, value, headers or (), timestamp_ms, size, partition
+                )
+                place = outbox.add_to_backlog(event)
         if outbox.has_new_work:
             outbox.has_new_work = False
             self._io.loop.call_soon_threadsafe(sender.wake)
@@ -241,9 +290,13 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
         headers: HeaderInput = (),
         timestamp_ms: int | None = None,
         partition: int | None = None,
+        idempotency_key: str | None = None,
+        deliver_at: datetime | None = None,
     ) -> Delivery:
         """Queues an event, and waits only if the buffer is full. A str is sent as UTF-8, and None is a tombstone."""
-        while not (delivery := self._try_send(value, key, headers, timestamp_ms, partition)):
+        while not (
+            delivery := self._try_send(value, key, headers, timestamp_ms, partition, idempotency_key, deliver_at)
+        ):
             await self._wait_for_memory()
         return delivery
 
@@ -301,9 +354,13 @@ class Publisher(BlockingHandle["AsyncPublisher[V]"], Generic[V]):
         headers: HeaderInput = (),
         timestamp_ms: int | None = None,
         partition: int | None = None,
+        idempotency_key: str | None = None,
+        deliver_at: datetime | None = None,
     ) -> Delivery:
         """Queues an event, and blocks only if the buffer is full. A str is sent as UTF-8, and None is a tombstone."""
-        while not (delivery := self._inner._try_send(value, key, headers, timestamp_ms, partition)):
+        while not (
+            delivery := self._inner._try_send(value, key, headers, timestamp_ms, partition, idempotency_key, deliver_at)
+        ):
             drive(self._inner._wait_for_memory())
         return delivery
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from ._credentials import Credentials
 from ._fake import FakeConnection, FakeNode
 from ._settings import Endpoint, Resolved
@@ -13,7 +15,8 @@ class FakeCluster:
     """A cluster without a network or a disk. Its clients are ordinary clients, so the code under test needs no changes.
 
     It has streams, groups, queues and a schema registry, in one region. It retries jobs at once, and has no timeouts,
-    permissions, retention, contracts, latest-by-key reads, queue ordering or compatibility checks.
+    permissions, retention, contracts, latest-by-key reads, queue ordering or compatibility checks. Idempotency keys
+    never expire, and filters need `define_filter`.
     """
 
     def __init__(self, streams: dict[str, int] | None = None) -> None:
@@ -42,6 +45,13 @@ class FakeCluster:
     def fail_publishes(self, reason: str | None) -> None:
         """Rejects all events with a `Reason`, until it is called with None."""
         self._node.publish_failure = reason
+
+    def define_filter(self, expression: str, matches: Callable[[Event[bytes]], object]) -> None:
+        """Sets the function that stands in for a filter expression, because this cluster does not interpret CEL.
+
+        An exception means that the filter cannot be evaluated on the event. The function must not use the cluster.
+        """
+        self._node.filters[expression] = matches
 
     def trim(self, stream: str) -> None:
         """Deletes a stream's events, as retention would. Consumers that have not fetched them get a gap."""

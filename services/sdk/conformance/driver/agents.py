@@ -119,7 +119,7 @@ class Actor:
                 self.events.append(report)
             case "gap":
                 self.gaps += 1
-            case "flushed" | "idle" | "result":
+            case "flushed" | "idle" | "result" | "filter_failure":
                 self.reports[report["op"]].append(report)
             case "closed":
                 self.closed = report
@@ -177,13 +177,13 @@ class Publisher(Actor):
         self.command("send", **{"n": self.sent, "key": None, "headers": [], **fields})
         self.sent += 1
 
-    def send_numbered(self, keys: int = 0, partitions: int = 1) -> None:
+    def send_numbered(self, keys: int = 0, partitions: int = 1, **fields: Any) -> None:
         """Sends the next numbered event, with one of `keys` keys, or else to one of `partitions` partitions."""
         value = str(self.sent).encode().hex()
         if keys:
-            self.send(value=value, key=f"k{self.sent % keys}".encode().hex())
+            self.send(value=value, key=f"k{self.sent % keys}".encode().hex(), **fields)
         else:
-            self.send(value=value, partition=self.sent % partitions)
+            self.send(value=value, partition=self.sent % partitions, **fields)
 
     async def settled(self) -> None:
         """Waits until every event has an outcome."""

@@ -97,6 +97,17 @@ class Trial:
         require(actor.reports["result"] and not closed.get("message"), f"{call} failed: {closed}")
         return actor.reports["result"][0]
 
+    async def expect_refused(self, reasons: dict[int, str]) -> None:
+        """Checks that exactly these events fail, with these reasons, and that the others are stored once, in order."""
+        assert self.publisher
+        await self.publisher.settled()
+        nacks = {n: each for n, each in self.publisher.outcomes.items() if each["op"] == "nack"}
+        found = {n: (each["reason"], each["may_be_stored"]) for n, each in nacks.items()}
+        require(found == {n: (reason, False) for n, reason in reasons.items()}, f"expected {reasons}, but got {nacks}")
+        accepted = [n for n in range(self.publisher.sent) if n not in reasons]
+        stored = [event.number for event in await self.cluster.read(self.stream, accepted)]
+        require(stored == accepted, f"the stream has the events {stored}, not {accepted}")
+
     async def expect_dead_letters(self, numbers: list[int]) -> None:
         found = [event.number for event in await self.cluster.read_dead_letters(self.stream, numbers)]
         require(found == numbers, f"the dead letters are {found}, not {numbers}")

@@ -1,4 +1,5 @@
-//! Encrypts the users' content in the group state of a restricted stream: error texts, key hashes and commit metadata.
+//! Encrypts the users' content in the group state of a restricted stream: error texts, key hashes, filters and commit
+//! metadata.
 //!
 //! Group state is mirrored to all of the tenant's regions, but a content key is a row in the stream's own shards. The
 //! row's key is 8 ‖ stream ID ‖ key ID, and its value is the key ID (8 bytes) ‖ the secret (32 bytes). A ciphertext is the
@@ -128,7 +129,7 @@ impl ContentKey {
 
     /// Moves the key hashes and error texts of a page of jobs into `encrypted_content`.
     pub fn encrypt_jobs(&self, page: &mut v1::StoredJobs) {
-        if page.jobs.iter().all(|job| job.key.is_none() && job.reason.is_empty()) {
+        if !has_readable_content(page) {
             return;
         }
         let jobs = page.jobs.iter_mut().map(|job| v1::StoredJob {
@@ -136,7 +137,11 @@ impl ContentKey {
             reason: std::mem::take(&mut job.reason),
             ..v1::StoredJob::default()
         });
-        let content = v1::StoredJobs { jobs: jobs.collect(), ..v1::StoredJobs::default() };
+        let schedule = page.schedule.as_mut().map(|schedule| v1::StoredSchedulePage {
+            keys: std::mem::take(&mut schedule.keys),
+            ..v1::StoredSchedulePage::default()
+        });
+        let content = v1::StoredJobs { jobs: jobs.collect(), schedule, ..v1::StoredJobs::default() };
         page.encrypted_content = self.encrypt(page.written_ms, content.encode_to_vec()).into();
     }
 
@@ -146,6 +151,9 @@ impl ContentKey {
         let Ok(content) = v1::StoredJobs::decode(&plaintext[..]) else { return };
         for (job, content) in page.jobs.iter_mut().zip(content.jobs) {
             (job.key, job.reason) = (content.key, content.reason);
+        }
+        if let Some((schedule, content)) = page.schedule.as_mut().zip(content.schedule) {
+            schedule.keys = content.keys;
         }
         page.encrypted_content.clear();
     }
@@ -158,6 +166,12 @@ impl ContentKey {
         note.push_str(ENCRYPTED_NOTE_MARKER);
         note.push_str(&URL_SAFE_NO_PAD.encode([&ciphertext[..], &hash.as_ref()[..CHECKSUM_BYTES]].concat()));
     }
+}
+
+/// Whether a page of jobs or of the schedule has unencrypted key hashes or error texts.
+pub fn has_readable_content(page: &v1::StoredJobs) -> bool {
+    page.jobs.iter().any(|job| job.key.is_some() || !job.reason.is_empty())
+        || page.schedule.as_ref().is_some_and(|schedule| !schedule.keys.is_empty())
 }
 
 /// Returns a note without the leader epoch and the negative offset that the Kafka listener puts before the metadata.

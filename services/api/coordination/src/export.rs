@@ -3,7 +3,9 @@
 use meridian_storage::StateRow;
 use meridian_types::{Cursor, Lane, Offset, Origin, Partition};
 use meridian_wire::{Message as _, v1};
+use v1::group_state_page::Part;
 
+use crate::queue::schedule_page::decode_entries;
 use crate::stored::GroupId;
 
 /// Number of events covered by one `StoredSettled` row, which is a bitmap of settled (finished) events.
@@ -76,10 +78,27 @@ pub fn add_settled_events(state: &mut v1::GroupState, id: &GroupId, term: u64, r
     Some(())
 }
 
-/// Decodes the jobs in one row of a queue. Returns `None` if the row is invalid or was written under another `term`
+/// Decodes the jobs that one row of a queue has for `part`. Returns `None` if the row is invalid or was written under another `term`
 /// (ownership generation) of the group.
-pub fn decode_queue_jobs(term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
-    v1::StoredJobs::decode(&row.value[..]).ok().filter(|row| row.term == term).map(|row| row.jobs)
+pub fn decode_queue_jobs(part: Part, term: u64, row: &StateRow) -> Option<Vec<v1::StoredJob>> {
+    let page = v1::StoredJobs::decode(&row.value[..]).ok().filter(|row| row.term == term)?;
+    if part != Part::Schedule {
+        return Some(page.jobs.into_iter().filter(|job| part == Part::Jobs || job.scheduled).collect());
+    }
+    let v1::StoredSchedulePage { origin, partition, times, keys } = page.schedule?;
+    let jobs = decode_entries(&times, &keys).map(|entry| v1::StoredJob {
+        origin,
+        partition,
+        offset: entry.offset.0,
+        state: v1::stored_job::State::Scheduled.into(),
+        until_ms: entry.due_at.0,
+        key: entry.key.map(|key| key.hash.get()),
+        key_check: entry.key.map_or(0, |key| key.check),
+        again: true,
+        scheduled: true,
+        ..v1::StoredJob::default()
+    });
+    Some(jobs.collect())
 }
 
 #[cfg(test)]
@@ -147,7 +166,7 @@ mod tests {
             [Some(()), None]
         );
         assert_eq!(state.handled, [offset_range(lane, 0, 5), offset_range(lane, 6, 9)]);
-        let jobs = decode_queue_jobs(1, find_row(id.jobs_key_prefix())).unwrap();
+        let jobs = decode_queue_jobs(Part::Jobs, 1, find_row(id.jobs_key_prefix())).unwrap();
         let jobs: Vec<_> = jobs.iter().map(|job| (job.offset, job.state(), job.tries, job.again)).collect();
         assert_eq!(jobs, [(5, State::Waiting, 2, false), (7, State::Dying, 2, true)]);
     }

@@ -327,12 +327,12 @@ pub(crate) fn subtract_settled_events(lag: &mut v1::GroupLag, settled_events: u6
     }
 }
 
-/// Returns a work queue's lag, given the lag at its cursor. Redriven events (dead letters that were queued again) are
-/// added, because they lie before the cursor.
+/// Returns a work queue's lag, given the lag at its cursor. `requeued_events` are the redriven events and the scheduled
+/// ones that are due. They are added, because the cursor counts them as settled.
 #[must_use]
-pub fn queue_lag(mut lag: v1::GroupLag, settled_events: u64, redriven_events: u64) -> v1::GroupLag {
+pub fn queue_lag(mut lag: v1::GroupLag, settled_events: u64, requeued_events: u64) -> v1::GroupLag {
     subtract_settled_events(&mut lag, settled_events);
-    v1::GroupLag { events: lag.events + redriven_events, ..lag }
+    v1::GroupLag { events: lag.events + requeued_events, ..lag }
 }
 
 /// Returns the age of an event. The minimum is 1, because 0 means that there is no event.

@@ -21,7 +21,7 @@ use v1::get_queued_event_response::State;
 use v1::group_start::From;
 
 use super::errors::invalid_argument;
-use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
+use super::group_service::{GroupApi, ResolvedGroup, check_filter, unexpected_response_error};
 use crate::domain::is_covered;
 use crate::fallback::{check_fallback, fallback_source, known_fallback_source, wrong_region_error};
 use crate::manager::GroupManager;
@@ -32,8 +32,9 @@ use meridian_gateway::gateway::quota_table::limit::FETCH_RATE_LIMIT_KINDS;
 use meridian_gateway::quorum::check_quorum;
 use meridian_gateway::quotas::accounting::charge_for_read;
 
-/// Maximum number of events that one request leases or settles.
+/// Maximum number of events that one request leases, settles or lists.
 const MAX_EVENTS_PER_REQUEST: usize = 1000;
+const DEFAULT_LISTED_SCHEDULED_EVENTS: u32 = 100;
 /// Maximum time that a worker may wait for an event.
 const MAX_RECEIVE_WAIT_MS: u64 = 20_000;
 const MAX_WORKER_NAME_BYTES: usize = 255;
@@ -111,6 +112,7 @@ impl QueueApi {
         };
         let start_cursor =
             GroupApi(self.0.clone()).start_cursor(&stream_row, Some(&v1::GroupStart { from })).await?;
+        check_filter(&self.0, request.filter.as_deref().unwrap_or_default()).await?;
         self.0.gateway().raise_feature_level(FeatureLevel::ConsumerGroups).await?;
         let request = v1::PutQueueRequest { settings: Some(settings), ..request };
         match self.0.call_coordinator(&id, start_cursor, Ask::PutQueue(request)).await? {
@@ -278,6 +280,27 @@ self.0.gateway().deny(&resource, error)
         }
     }
 
+    async fn list_scheduled(
+        &self,
+        mut request: v1::ListScheduledEventsRequest,
+    ) -> Result<v1::ListScheduledEventsResponse, ApiError> {
+        if request.limit as usize > MAX_EVENTS_PER_REQUEST {
+            return Err(invalid_argument(format!(
+                "invalid value {} for limit: expected at most {MAX_EVENTS_PER_REQUEST}",
+                request.limit
+            )));
+        }
+        if request.limit == 0 {
+            request.limit = DEFAULT_LISTED_SCHEDULED_EVENTS;
+        }
+        let ResolvedGroup { id, .. } = self.resolve_queue(request.stream.as_ref(), &request.group).await?;
+        self.0.gateway().require_feature_level(FeatureLevel::V0_4).await?;
+        match self.0.call_coordinator(&id, Vec::new(), Ask::ScheduledEvents(request)).await? {
+            Answer::ScheduledEvents(response) => Ok(response),
+            other => Err(unexpected_response_error(&other)),
+        }
+    }
+
     async fn handle_redrive(&self, request: v1::RedriveRequest) -> Result<v1::RedriveResponse, ApiError> {
         if request.call_id.len() > MAX_CALL_OR_WORKER_ID_BYTES {
             let call_id_len = request.call_id.len();
@@ -350,6 +373,13 @@ impl v1::queue_service_server::QueueService for QueueApi {
         request: Request<v1::GetQueuedEventRequest>,
     ) -> Result<Response<v1::GetQueuedEventResponse>, Status> {
         self.0.gateway().to_grpc_response(self.look_up_event(request.into_inner()).await)
+    }
+
+    async fn list_scheduled_events(
+        &self,
+        request: Request<v1::ListScheduledEventsRequest>,
+    ) -> Result<Response<v1::ListScheduledEventsResponse>, Status> {
+        self.0.gateway().to_grpc_response(self.list_scheduled(request.into_inner()).await)
     }
 
     async fn redrive(

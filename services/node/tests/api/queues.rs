@@ -19,6 +19,7 @@ use tonic::transport::Channel;
 
 use crate::support::*;
 
+mod delivery_times;
 mod handover;
 mod majority_lease;
 mod order;

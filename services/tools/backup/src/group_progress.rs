@@ -70,6 +70,11 @@ fn clip_ranges(ranges: &[Range<u64>], bounds: Range<u64>) -> impl Iterator<Item 
         .map(move |range| range.start.max(start)..range.end.min(end))
 }
 
+/// Whether a job is a dead letter, or was redriven from one.
+fn is_dead_letter(job: &v1::StoredJob) -> bool {
+    job.again && !job.scheduled
+}
+
 fn lane_key(lane: &v1::Lane) -> Option<LaneKey> {
     Lane::try_from(lane).ok().map(LaneKey::from)
 }
@@ -149,7 +154,7 @@ impl GroupProgressTranslator {
     /// Returns the events whose dead letters were not redriven.
     pub fn dead_events(&self) -> BTreeSet<SavedPosition> {
         let jobs = self.jobs_in_backup.iter().filter(|(_, job)| job.state() == v1::stored_job::State::Dying);
-        jobs.filter(|(_, job)| job.again).map(|(position, _)| *position).collect()
+        jobs.filter(|(_, job)| is_dead_letter(job)).map(|(position, _)| *position).collect()
     }
 
     /// Returns the progress in a stream that has kept its offsets. The events `with_letters` need no jobs.
@@ -191,16 +196,16 @@ impl GroupProgressTranslator {
         {
             let saved = saved_offsets(stream, key);
             let Some(lane) = target_lane(key).filter(|_| offset < saved.end) else {
-                progress.orphaned_dead_letter_count += usize::from(job.again);
+                progress.orphaned_dead_letter_count += usize::from(is_dead_letter(job));
                 continue;
             };
             let job = v1::StoredJob { origin: Some(lane.origin.into()), ..job.clone() };
             let mut gaps = stream.entry.gaps.iter().filter(|gap| gap.lane == key);
             let is_in_gap = gaps.any(|gap| (gap.first_offset.0..gap.next_offset.0).contains(&offset));
-            if job.again && (offset < saved.start || is_in_gap) {
+            if is_dead_letter(&job) && (offset < saved.start || is_in_gap) {
                 progress.orphaned_dead_letter_count += 1;
                 progress.jobs_without_events.insert((key, offset), job);
-            } else if offset >= saved.start {
+            } else if offset >= saved.start || job.scheduled {
                 progress.jobs.push(job);
             }
         }
@@ -224,8 +229,9 @@ impl GroupProgressTranslator {
 
     /// Counts the dead letters, redriven or not, whose events are not in the backup.
     pub fn orphaned_dead_letter_count(&self) -> usize {
-        let saved_dead_letter_count = self.jobs_in_backup.values().filter(|job| job.again).count();
-        saved_dead_letter_count.saturating_sub(self.restored_jobs.iter().filter(|job| job.again).count())
+        let saved_dead_letter_count = self.jobs_in_backup.values().filter(|job| is_dead_letter(job)).count();
+        saved_dead_letter_count
+            .saturating_sub(self.restored_jobs.iter().filter(|job| is_dead_letter(job)).count())
     }
 
     /// Returns the index of the first restored event in `partition` that the group has not handled.

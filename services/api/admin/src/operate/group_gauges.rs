@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::admin::Admin;
 use meridian_gateway::gateway::stream_counts::qualified_stream_name;
 use meridian_groups::lag::{lag_origins, queue_lag};
+use meridian_groups::queue::schedule::inspect_lanes_of;
 use meridian_groups::runtime::coordinator::{Coordinator, GroupCell};
 use meridian_transport::metrics::{Metrics, StreamGroupLabel};
 
@@ -68,8 +69,9 @@ pub(super) async fn update_group_gauges(admin: &Admin) {
             snapshots;
         let lag = timeout_at(deadline, admin.groups().group_lag(&stream, &cursor, &origins)).await;
         let lag = lag.ok().and_then(Result::ok).map(|(_, lag)| {
-            let lag = settled_and_queue_counts
-                .map_or(lag, |(settled_events, counts)| queue_lag(lag, settled_events, counts.redriven));
+            let lag = settled_and_queue_counts.map_or(lag, |(settled_events, counts)| {
+                queue_lag(lag, settled_events, counts.redriven + counts.due)
+            });
             (lag.events, lag.oldest_ms)
         });
         GroupMetrics {
@@ -98,6 +100,7 @@ async fn refresh_group(admin: Admin, coordinator: Arc<Coordinator>, id: GroupId,
     }
     admin.groups().refresh_first_retained_offsets(&cell).await;
     Box::pin(admin.groups().skip_markers_and_aborted_events(&coordinator, &id, &cell)).await;
+    inspect_lanes_of(admin.groups(), coordinator, id, cell);
 }
 
 /// Returns the `MAX_EXPORTED_GROUPS` oldest groups, so that a new group never displaces one whose metrics are exported.
@@ -153,6 +156,7 @@ fn set_group_gauges(metrics: &Metrics, groups: &[GroupMetrics]) {
     };
     metrics.queue_leased_events.replace_series(build_queue_series(|counts| counts.leased));
     metrics.queue_delayed_events.replace_series(build_queue_series(|counts| counts.delayed));
+    metrics.queue_scheduled_events.replace_series(build_queue_series(|counts| counts.scheduled));
     metrics.queue_dead_events.replace_series(build_queue_series(|counts| counts.dead));
     metrics.queue_lost_events.replace_series(build_queue_series(|counts| counts.dropped + counts.lost));
 }

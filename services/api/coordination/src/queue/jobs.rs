@@ -56,6 +56,8 @@ impl KeyHash {
 pub enum JobState {
     /// The job is waiting for a worker.
     WaitingForWorker,
+    /// The job has come from the schedule and has never been leased. Its `lease_id` orders it among such jobs.
+    Due,
     /// A worker holds the job's lease.
     Leased { worker: StringId, expires_at: MillisecondTick },
     /// The lease has expired. The worker may still settle the job until it is leased again. `is_try_refunded` is set
@@ -65,6 +67,15 @@ pub enum JobState {
     Delayed { retry_at: MillisecondTick },
     /// The job has failed permanently and is waiting to be dead-lettered.
     Failed,
+}
+
+/// Where a job's event came from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobSource {
+    Stream,
+    Schedule,
+    /// The dead-letter queue.
+    Redrive,
 }
 
 /// The delivery state of an event that is in progress.
@@ -79,9 +90,7 @@ pub struct Job {
     /// Number of times that the job has been leased. Saturates at `u16::MAX`, which exceeds any configurable limit on
     /// tries.
     pub tries: u16,
-    /// Whether the job was redriven from the dead-letter queue. If so, the lane's progress already counts the event as
-    /// settled.
-    pub is_redriven: bool,
+    pub source: JobSource,
     /// Whether the job is listed as ready for a worker to lease.
     is_in_ready_list: bool,
 }
@@ -96,20 +105,32 @@ impl Job {
             key_hash,
             last_failure_reason,
             tries: 0,
-            is_redriven: false,
+            source: JobSource::Stream,
             is_in_ready_list: false,
         }
     }
 
     /// Whether the job can be leased.
     pub fn can_be_leased(&self) -> bool {
-        matches!(self.state, JobState::WaitingForWorker | JobState::LeaseExpired { .. })
+        matches!(self.state, JobState::WaitingForWorker | JobState::Due | JobState::LeaseExpired { .. })
+    }
+
+    /// Whether the lane's progress already counts the job's event as settled.
+    pub fn is_event_settled(&self) -> bool {
+        self.source != JobSource::Stream
+    }
+
+    /// Whether the job comes from `source` and has not failed.
+    pub fn is_active_from(&self, source: JobSource) -> bool {
+        self.source == source && self.state != JobState::Failed
     }
 
     fn string_ids(&self) -> [StringId; 2] {
         let worker = match self.state {
             JobState::Leased { worker, .. } | JobState::LeaseExpired { worker, .. } => worker,
-            JobState::WaitingForWorker | JobState::Delayed { .. } | JobState::Failed => StringId::default(),
+            JobState::WaitingForWorker | JobState::Due | JobState::Delayed { .. } | JobState::Failed => {
+                StringId::default()
+            }
         };
         [worker, self.last_failure_reason]
     }
@@ -158,6 +179,8 @@ pub struct JobCounts {
     pub delayed_jobs: u64,
     /// Number of jobs that were redriven from the dead-letter queue and have not failed again.
     pub redriven_jobs: u64,
+    /// Number of jobs that came from the schedule and have not failed.
+    pub due_jobs: u64,
 }
 
 /// A queue's jobs, with indexes by position, deadline and worker.
@@ -184,6 +207,10 @@ pub struct JobTable {
 impl JobTable {
     pub fn has_capacity(&self) -> bool {
         self.job_count < MAX_JOBS
+    }
+
+    pub fn free_capacity(&self) -> usize {
+        MAX_JOBS.saturating_sub(self.job_count)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -319,7 +346,7 @@ impl JobTable {
     /// Adds a job to the counts, timers and worker statistics.
     fn add_to_counts_and_timers(&mut self, slot: JobStorageSlot, position: EventPosition, job: &Job) {
         match job.state {
-            JobState::WaitingForWorker | JobState::LeaseExpired { .. } => {}
+            JobState::WaitingForWorker | JobState::Due | JobState::LeaseExpired { .. } => {}
             JobState::Leased { worker, expires_at } => {
                 self.deadlines.insert((expires_at, slot));
                 self.counts.leased_jobs += 1;
@@ -339,13 +366,14 @@ impl JobTable {
                 self.failed_jobs.insert(position);
             }
         }
-        self.counts.redriven_jobs += u64::from(job.is_redriven && job.state != JobState::Failed);
+        self.counts.redriven_jobs += u64::from(job.is_active_from(JobSource::Redrive));
+        self.counts.due_jobs += u64::from(job.is_active_from(JobSource::Schedule));
     }
 
     /// Removes a job from the counts, timers and worker statistics.
     fn remove_from_counts_and_timers(&mut self, slot: JobStorageSlot, position: EventPosition, job: &Job) {
         match job.state {
-            JobState::WaitingForWorker | JobState::LeaseExpired { .. } => {}
+            JobState::WaitingForWorker | JobState::Due | JobState::LeaseExpired { .. } => {}
             JobState::Leased { worker, expires_at } => {
                 self.deadlines.remove(&(expires_at, slot));
                 self.counts.leased_jobs -= 1;
@@ -364,7 +392,8 @@ impl JobTable {
                 self.failed_jobs.remove(&position);
             }
         }
-        self.counts.redriven_jobs -= u64::from(job.is_redriven && job.state != JobState::Failed);
+        self.counts.redriven_jobs -= u64::from(job.is_active_from(JobSource::Redrive));
+        self.counts.due_jobs -= u64::from(job.is_active_from(JobSource::Schedule));
     }
 
     /// Iterates over the jobs in order of position.

@@ -40,9 +40,10 @@ impl JobTable {
                 JobState::Failed => {
                     failed.insert(position);
                 }
-                JobState::WaitingForWorker | JobState::LeaseExpired { .. } => {}
+                JobState::WaitingForWorker | JobState::Due | JobState::LeaseExpired { .. } => {}
             }
-            counts.redriven_jobs += u64::from(job.is_redriven && job.state != JobState::Failed);
+            counts.redriven_jobs += u64::from(job.is_active_from(JobSource::Redrive));
+            counts.due_jobs += u64::from(job.is_active_from(JobSource::Schedule));
         }
         assert_eq!((self.counts, &self.deadlines, &self.failed_jobs), (counts, &timers, &failed));
         let tracked_leases: HashMap<StringId, u32> =
@@ -138,7 +139,12 @@ proptest! {
                 });
                 prop_assert_eq!(jobs.resolve_string(jobs.get(&job_position).unwrap().last_failure_reason), name.as_str());
             } else {
-                jobs.add(job_position, Job { is_redriven: variant == 0, ..job_with_lease(lease_id) });
+                let source = match variant {
+                    0 => JobSource::Redrive,
+                    1 => JobSource::Schedule,
+                    _ => JobSource::Stream,
+                };
+                jobs.add(job_position, Job { source, ..job_with_lease(lease_id) });
             }
             jobs.check_invariants();
         }

@@ -69,6 +69,12 @@ impl PerKeyOrdering {
         self.active_event_by_key.get(&key).copied()
     }
 
+    /// Returns the events of `key` in order.
+    pub fn events_of_key(&self, key: KeyHash) -> Vec<EventPosition> {
+        let blocked = self.blocked_by_key.get(&key).into_iter().flatten().copied();
+        self.active_event_for_key(key).into_iter().chain(blocked).collect()
+    }
+
     /// Returns the number of events that wait for another event with the same key.
     pub fn blocked_event_count(&self) -> usize {
         self.blocked_event_count

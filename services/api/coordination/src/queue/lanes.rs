@@ -60,6 +60,15 @@ impl ReadyEventList {
         Some(EventPosition { lane, offset })
     }
 
+    /// Returns the number of entries in the given lanes.
+    pub fn count(&self, lanes: &LaneFilter) -> usize {
+        self.entries_by_lane
+            .iter()
+            .filter(|(lane, _)| lanes.matches(**lane))
+            .map(|(_, entries)| entries.len())
+            .sum()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.lanes_by_oldest_entry.is_empty()
     }

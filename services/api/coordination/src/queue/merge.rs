@@ -1,4 +1,5 @@
-//! Merges a work queue's lanes by [`Rank`], so that a queue with key ordering gets each key's events in order.
+//! Takes a work queue's next event from its lanes. A queue with key ordering merges them by [`Rank`], so that it gets each
+//! key's events in order.
 //!
 //! A key's events can be in several lanes: after partitions were added, after a restore, or when the key is published
 //! in several regions. An event is therefore admitted to the queue only when no other lane can hold an earlier event.
@@ -10,15 +11,17 @@
 //!   every region's topic.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 use std::time::Instant;
 
 use meridian_types::merge::Rank;
 use meridian_types::{Lane, Offset};
 
+use super::jobs::EventPosition;
 use super::lanes::LaneFilter;
 use super::{
-    EventContent, MAX_READ_AHEAD_BYTES, MAX_READ_AHEAD_EVENTS, NeverLeasedEvent, Queue, StreamReaderAction,
-    TakeEventOutcome,
+    EventContent, KeyBlockedEvent, MAX_BLOCKED_EVENT_BYTES, MAX_BLOCKED_EVENTS, MAX_READ_AHEAD_BYTES,
+    MAX_READ_AHEAD_EVENTS, NeverLeasedEvent, Queue, StreamReaderAction, TakeEventOutcome, key_hash,
 };
 use crate::group::CurrentTime;
 
@@ -70,10 +73,87 @@ impl Queue {
         }
     }
 
-    /// Returns the earliest untried event whose key is not blocked.
-    pub(super) fn next_unblocked_event(
+    /// Returns the next event that has never been leased, visiting the lanes round-robin. Sets `next_due_at` to the
+    /// time at which a delayed event is due. Unless `may_lease` is set, it only schedules events.
+    pub(super) fn next_never_leased_event(
         &mut self,
         lanes: &LaneFilter,
+        may_lease: bool,
+        now: CurrentTime,
+        next_due_at: &mut Option<Instant>,
+    ) -> Option<NeverLeasedEvent> {
+        if self.settings.ordered_by_key {
+            return self.next_unblocked_event(lanes, may_lease, now, next_due_at);
+        }
+        for _ in 0..self.buffered_lanes.len() {
+            let later_lanes = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
+            let lane =
+                *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
+            self.last_served_lane = lane;
+            while lanes.matches(lane) {
+                match self.take_next_buffered_event(lane, may_lease, now, next_due_at) {
+                    TakeEventOutcome::Ready(untried) => return Some(untried),
+                    TakeEventOutcome::SetAside => {}
+                    TakeEventOutcome::NoneAvailable => break,
+                }
+            }
+        }
+        None
+    }
+
+    /// Takes a lane's next event out of the buffer, unless the event must wait, for example because its delivery delay
+    /// has not elapsed.
+    fn take_next_buffered_event(
+        &mut self,
+        lane: Lane,
+        may_lease: bool,
+        now: CurrentTime,
+        next_due_at: &mut Option<Instant>,
+    ) -> TakeEventOutcome {
+        let Some(lane_state) = self.lanes.get(&lane) else { return TakeEventOutcome::NoneAvailable };
+        let Some(first_event) = lane_state.read_ahead_buffer.front() else {
+            return TakeEventOutcome::NoneAvailable;
+        };
+        let position = EventPosition { lane, offset: Offset(first_event.event.offset) };
+        if !lane_state.progress.is_in_bitmap_range(position.offset) {
+            return TakeEventOutcome::NoneAvailable;
+        }
+        let due_at = lane_state.arrival_times.delivery_delay_start(position.offset, first_event.hlc, now)
+            + self.settings.delivery_delay;
+        if due_at > now.instant {
+            *next_due_at = Some(next_due_at.map_or(due_at, |earliest| earliest.min(due_at)));
+            return TakeEventOutcome::NoneAvailable;
+        }
+        let key = key_hash(first_event.event.key.as_ref());
+        if self.schedule_first_buffered_event(lane, now) {
+            return TakeEventOutcome::SetAside;
+        }
+        let ordering_key = key.filter(|_| self.settings.ordered_by_key);
+        let is_blocked =
+            ordering_key.is_some_and(|key| self.per_key_ordering.active_event_for_key(key).is_some());
+        if !may_lease || is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS {
+            return TakeEventOutcome::NoneAvailable;
+        }
+        let Some(content) = self.pop_buffered_event(lane) else { return TakeEventOutcome::NoneAvailable };
+        if let Some(key) = ordering_key
+            && !self.per_key_ordering.insert(key, position)
+        {
+            let total_bytes = self.blocked_event_bytes + content.memory_bytes();
+            let content = (total_bytes <= MAX_BLOCKED_EVENT_BYTES).then(|| Box::new(content));
+            if content.is_some() {
+                self.blocked_event_bytes = total_bytes;
+            }
+            self.blocked_events.insert(position, KeyBlockedEvent { key_hash: key, content });
+            return TakeEventOutcome::SetAside;
+        }
+        TakeEventOutcome::Ready((position, key, Some(content)))
+    }
+
+    /// Returns the earliest untried event whose key is not blocked.
+    fn next_unblocked_event(
+        &mut self,
+        lanes: &LaneFilter,
+        may_lease: bool,
         now: CurrentTime,
         next_at: &mut Option<Instant>,
     ) -> Option<NeverLeasedEvent> {
@@ -89,12 +169,12 @@ impl Queue {
                     return None;
                 }
                 match if lanes.matches(lane) {
-                    self.take_next_buffered_event(lane, now, next_at)
+                    self.take_next_buffered_event(lane, may_lease, now, next_at)
                 } else {
                     TakeEventOutcome::NoneAvailable
                 } {
                     TakeEventOutcome::Ready(untried) => return Some(untried),
-                    TakeEventOutcome::BlockedByKey => continue,
+                    TakeEventOutcome::SetAside => continue,
                     TakeEventOutcome::NoneAvailable if self.has_added_partitions => return None,
                     TakeEventOutcome::NoneAvailable => stalled_partitions.insert(lane.partition),
                 };

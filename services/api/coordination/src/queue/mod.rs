@@ -6,7 +6,8 @@
 //! the order of their ranks.
 //!
 //! The queue stores no state for an event that has never been leased, and reads such events from the stream again when
-//! needed. Only a read-ahead buffer of these events is in memory.
+//! needed. Only a read-ahead buffer of these events is in memory. The exception is an event that waits for its own
+//! delivery time (`scheduling.rs`).
 
 mod arrival_times;
 mod clock;
@@ -24,12 +25,14 @@ pub mod redrive;
 pub mod restored_letters;
 mod retention;
 pub mod rows;
+mod schedule;
+pub(crate) mod schedule_page;
+pub mod scheduling;
 pub mod status;
 mod string_pool;
 mod workers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -40,12 +43,13 @@ use meridian_wire::v1;
 
 use self::arrival_times::{ARRIVAL_TIMES_MEMORY_BYTES_PER_LANE, ArrivalTimes};
 use self::dead_letters::DeadLetterState;
-use self::jobs::{EventPosition, Job, JobState, JobTable, KeyHash};
+use self::jobs::{EventPosition, Job, JobSource, JobState, JobTable, KeyHash};
 use self::keys::PerKeyOrdering;
 use self::lanes::{LaneFilter, ReadyEventList, RequestedLanes};
 pub use self::merge::BlockingTransaction;
 use self::progress::LaneProgress;
 pub use self::retention::QueueBacklog;
+use self::schedule::Schedule;
 pub use self::string_pool::worker_key;
 use self::workers::RecentWorkers;
 use super::content_key::ContentKey;
@@ -136,6 +140,7 @@ pub struct LeasedEvent {
     pub position: EventPosition,
     pub lease_id: u64,
     pub tries: u32,
+    pub is_redriven: bool,
     pub expires_at: Instant,
     /// `None` if the event must be read from the stream.
     pub content: Option<EventContent>,
@@ -185,8 +190,8 @@ type NeverLeasedEvent = (EventPosition, Option<KeyHash>, Option<EventContent>);
 /// The result of trying to take a lane's next event from the read-ahead buffer for leasing.
 enum TakeEventOutcome {
     Ready(NeverLeasedEvent),
-    /// The event now waits for an earlier event with the same key.
-    BlockedByKey,
+    /// The event now waits for its delivery time, or for an earlier event with the same key.
+    SetAside,
     /// No event can be taken now: the buffer is empty, or its next event must stay there, for example until its
     /// delivery delay ends.
     NoneAvailable,
@@ -258,6 +263,11 @@ pub struct Queue {
     last_active_at: Option<Instant>,
     buffer_usage: BufferUsage,
     jobs: JobTable,
+    schedule: Schedule,
+    /// Set below feature level 14, where the queue cannot store a schedule.
+    pub ignores_delivery_times: bool,
+    /// Whether any event that was read since the queue was loaded had a future delivery time.
+    has_read_delivery_times: bool,
     blocked_events: BTreeMap<EventPosition, KeyBlockedEvent>,
     blocked_event_bytes: usize,
     per_key_ordering: PerKeyOrdering,
@@ -305,6 +315,9 @@ impl Queue {
             last_active_at: None,
             buffer_usage: BufferUsage::default(),
             jobs: JobTable::default(),
+            schedule: Schedule::default(),
+            ignores_delivery_times: false,
+            has_read_delivery_times: false,
             blocked_events: BTreeMap::new(),
             blocked_event_bytes: 0,
             per_key_ordering: PerKeyOrdering::default(),
@@ -334,6 +347,7 @@ impl Queue {
         Self {
             dead_letter_state,
             last_lease_id: self.last_lease_id,
+            schedule: self.schedule.cleared(),
             ..Self::new(self.settings.clone(), term, start)
         }
     }
@@ -369,6 +383,7 @@ impl Queue {
         if self.is_lane_suspended(lane) {
             return;
         }
+        self.schedule_new_events(lane, &events, now);
         let Some(lane_state) = self.lanes.get_mut(&lane) else { return };
         let bytes_before = lane_state.progress.memory_bytes();
         let stage = stage.max(lane_state.min_unread_rank.stage);
@@ -467,6 +482,18 @@ impl Queue {
         self.update_lane_indexes(lane);
     }
 
+    fn pop_buffered_event(&mut self, lane: Lane) -> Option<EventContent> {
+        let buffer = &mut self.lanes.get_mut(&lane)?.read_ahead_buffer;
+        let content = buffer.pop_front()?;
+        self.buffer_usage.event_count -= 1;
+        self.buffer_usage.bytes -= content.memory_bytes();
+        if buffer.is_empty() {
+            self.buffered_lanes.remove(&lane);
+        }
+        self.update_lane_indexes(lane);
+        Some(content)
+    }
+
     /// Drops the read-ahead buffers of an idle queue. The events are read again when needed.
     pub fn clear_buffers(&mut self) {
         for lane in self.buffered_lanes.clone() {
@@ -479,6 +506,7 @@ impl Queue {
         let arrival_span_bytes =
             if self.settings.delivery_delay.is_zero() { 0 } else { ARRIVAL_TIMES_MEMORY_BYTES_PER_LANE };
         let index_bytes = self.jobs.memory_bytes()
+            + self.schedule.memory_bytes()
             + self.per_key_ordering.memory_bytes()
             + self.lanes.len() * (LANE_OVERHEAD_BYTES + arrival_span_bytes);
         let event_bytes = self.buffer_usage.bytes
@@ -590,7 +618,7 @@ impl Queue {
                     Some((position, key, content))
                 }
                 None if self.jobs.has_capacity() => {
-                    self.next_never_leased_event(&request.lanes, now, &mut next_due_at)
+                    self.next_never_leased_event(&request.lanes, true, now, &mut next_due_at)
                 }
                 None => None,
             };
@@ -598,7 +626,16 @@ impl Queue {
             bytes += content.as_ref().map_or(ESTIMATED_EVENT_BYTES, EventContent::memory_bytes);
             leased.push(self.lease_event(position, key, content, request, now));
         }
-        (leased, [next_due_at, self.jobs.next_deadline()].into_iter().flatten().min())
+        let wake_times = [next_due_at, self.jobs.next_deadline(), self.next_release_at(&request.lanes, now)];
+        (leased, wake_times.into_iter().flatten().min())
+    }
+
+    fn next_lease_id(&mut self, now: CurrentTime) -> u64 {
+        // Put the queue's term (ownership generation) in the low bits of the lease id, so that consecutive terms never
+        // share an id, even if the clock goes back.
+        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_ID_TERM_MODULUS - 1)).tick(now.wall_time).0
+            | (self.term % LEASE_ID_TERM_MODULUS);
+        self.last_lease_id
     }
 
     fn lease_event(
@@ -609,24 +646,21 @@ impl Queue {
         request: &LeaseRequest,
         now: CurrentTime,
     ) -> LeasedEvent {
-        // Put the queue's term (ownership generation) in the low bits of the lease id, so that consecutive terms never
-        // share an id, even if the clock goes back.
-        self.last_lease_id = Hlc(self.last_lease_id | (LEASE_ID_TERM_MODULUS - 1)).tick(now.wall_time).0
-            | (self.term % LEASE_ID_TERM_MODULUS);
         let (lease_id, expires_at) = (
-            self.last_lease_id,
+            self.next_lease_id(now),
             now.instant + request.lease_duration.unwrap_or(self.settings.lease_duration),
         );
         if self.jobs.get(&position).is_none() {
             self.jobs.add(position, Job::new(key));
         }
         let deadline = self.jobs.clock.to_tick(expires_at);
-        let tries = self.jobs.update(&position, |job, strings| {
+        let leased_job = self.jobs.update(&position, |job, strings| {
             job.state = JobState::Leased { worker: strings.intern(&request.worker), expires_at: deadline };
             (job.lease_id, job.tries) = (lease_id, job.tries.saturating_add(1));
-            job.tries
+            (u32::from(job.tries), job.source == JobSource::Redrive)
         });
-        LeasedEvent { position, lease_id, tries: u32::from(tries.unwrap_or(1)), expires_at, content }
+        let (tries, is_redriven) = leased_job.unwrap_or((1, false));
+        LeasedEvent { position, lease_id, tries, is_redriven, expires_at, content }
     }
 
     /// Returns the next job to retry, or else the next unblocked event. Retries are returned even if the job table is
@@ -655,129 +689,6 @@ impl Queue {
     fn is_first_for_key(&self, position: EventPosition, key: Option<KeyHash>) -> bool {
         !self.settings.ordered_by_key
             || key.is_none_or(|key| self.per_key_ordering.active_event_for_key(key) == Some(position))
-    }
-
-    /// Returns the next event that has never been leased, visiting the lanes round-robin. Sets `next_due_at` to the
-    /// time at which a delayed event is due.
-    fn next_never_leased_event(
-        &mut self,
-        lanes: &LaneFilter,
-        now: CurrentTime,
-        next_due_at: &mut Option<Instant>,
-    ) -> Option<NeverLeasedEvent> {
-        if self.settings.ordered_by_key {
-            return self.next_unblocked_event(lanes, now, next_due_at);
-        }
-        for _ in 0..self.buffered_lanes.len() {
-            let later_lanes = (Bound::Excluded(self.last_served_lane), Bound::Unbounded);
-            let lane =
-                *self.buffered_lanes.range(later_lanes).next().or_else(|| self.buffered_lanes.first())?;
-            self.last_served_lane = lane;
-            if lanes.matches(lane)
-                && let TakeEventOutcome::Ready(untried) =
-                    self.take_next_buffered_event(lane, now, next_due_at)
-            {
-                return Some(untried);
-            }
-        }
-        None
-    }
-
-    /// Takes a lane's next event out of the buffer, unless the event must wait, for example because its delivery delay
-    /// has not elapsed.
-    fn take_next_buffered_event(
-        &mut self,
-        lane: Lane,
-        now: CurrentTime,
-        next_due_at: &mut Option<Instant>,
-    ) -> TakeEventOutcome {
-        let Some(lane_state) = self.lanes.get_mut(&lane) else { return TakeEventOutcome::NoneAvailable };
-        let Some(first_event) = lane_state.read_ahead_buffer.front() else {
-            return TakeEventOutcome::NoneAvailable;
-        };
-        let position = EventPosition { lane, offset: Offset(first_event.event.offset) };
-        if !lane_state.progress.is_in_bitmap_range(position.offset) {
-            return TakeEventOutcome::NoneAvailable;
-        }
-        let due_at = lane_state.arrival_times.delivery_delay_start(position.offset, first_event.hlc, now)
-            + self.settings.delivery_delay;
-        if due_at > now.instant {
-            *next_due_at = Some(next_due_at.map_or(due_at, |earliest| earliest.min(due_at)));
-            return TakeEventOutcome::NoneAvailable;
-        }
-        let key = key_hash(first_event.event.key.as_ref());
-        let ordering_key = key.filter(|_| self.settings.ordered_by_key);
-        let is_blocked =
-            ordering_key.is_some_and(|key| self.per_key_ordering.active_event_for_key(key).is_some());
-        if is_blocked && self.blocked_events.len() >= MAX_BLOCKED_EVENTS {
-            return TakeEventOutcome::NoneAvailable;
-        }
-        let Some(content) = lane_state.read_ahead_buffer.pop_front() else {
-            return TakeEventOutcome::NoneAvailable;
-        };
-        self.buffer_usage.event_count -= 1;
-        self.buffer_usage.bytes -= content.memory_bytes();
-        if lane_state.read_ahead_buffer.is_empty() {
-            self.buffered_lanes.remove(&lane);
-        }
-        self.update_lane_indexes(lane);
-        if let Some(key) = ordering_key
-            && !self.per_key_ordering.insert(key, position)
-        {
-            let total_bytes = self.blocked_event_bytes + content.memory_bytes();
-            let content = (total_bytes <= MAX_BLOCKED_EVENT_BYTES).then(|| Box::new(content));
-            if content.is_some() {
-                self.blocked_event_bytes = total_bytes;
-            }
-            self.blocked_events.insert(position, KeyBlockedEvent { key_hash: key, content });
-            return TakeEventOutcome::BlockedByKey;
-        }
-        TakeEventOutcome::Ready((position, key, Some(content)))
-    }
-
-    /// Makes an event available for leasing.
-    fn make_leasable(&mut self, position: EventPosition) {
-        if self.blocked_events.contains_key(&position) {
-            self.unblocked_events.push(position);
-        } else if !self.jobs.set_in_ready_list(&position, true) {
-            let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_suspected_crashing_job(&job));
-            if is_suspect {
-                self.suspected_crashing_jobs.push(position)
-            } else {
-                self.jobs_to_retry.push(position)
-            }
-        }
-    }
-
-    /// Rebuilds the per-key order and the lists of events that can be leased.
-    fn rebuild_key_order_and_ready_lists(&mut self) {
-        self.per_key_ordering.clear();
-        (self.jobs_to_retry, self.unblocked_events, self.suspected_crashing_jobs) = Default::default();
-        self.jobs.clear_ready_list_flags();
-        let is_ordered = self.settings.ordered_by_key;
-        let mut available_positions = Vec::new();
-        // Insert leased jobs into `per_key_ordering` first, so that a leased job stays ahead of the other events with its
-        // key.
-        for is_leased in [true, false] {
-            for (position, job) in self.jobs.iter().filter(|(_, job)| job.state != JobState::Failed) {
-                if matches!(job.state, JobState::Leased { .. }) != is_leased {
-                    continue;
-                }
-                let is_first_for_key =
-                    !is_ordered || job.key_hash.is_none_or(|key| self.per_key_ordering.insert(key, position));
-                if is_first_for_key && job.can_be_leased() {
-                    available_positions.push(position);
-                }
-            }
-        }
-        for position in available_positions {
-            self.make_leasable(position);
-        }
-        for (position, blocked) in &self.blocked_events {
-            if !is_ordered || self.per_key_ordering.insert(blocked.key_hash, *position) {
-                self.unblocked_events.push(*position);
-            }
-        }
     }
 }
 

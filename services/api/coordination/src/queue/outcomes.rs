@@ -1,4 +1,5 @@
-//! Ends a work queue's leases when workers report their outcomes or the leases expire. Also ends retry delays.
+//! Ends a work queue's leases when workers report their outcomes or the leases expire. Also ends retry delays, and
+//! lists the jobs that can be leased.
 
 use std::time::Duration;
 
@@ -138,7 +139,7 @@ impl Queue {
     /// Removes a job and marks its event as settled.
     pub(super) fn settle_job(&mut self, position: EventPosition) {
         let Some(job) = self.jobs.remove(&position) else { return };
-        if job.is_redriven {
+        if job.is_event_settled() {
             self.dead_letter_by_redriven_job.remove(&position);
         } else {
             self.update_lane(position.lane, |lane_state| lane_state.progress.settle(position.offset));
@@ -156,9 +157,55 @@ impl Queue {
     }
 
     /// Removes an event from its key's queue, and makes the key's next event available.
-    fn release_key(&mut self, key: Option<KeyHash>, position: EventPosition) {
+    pub(super) fn release_key(&mut self, key: Option<KeyHash>, position: EventPosition) {
         if let Some(next) = key.and_then(|key| self.per_key_ordering.remove(key, position)) {
             self.make_leasable(next);
+        }
+    }
+
+    /// Makes an event available for leasing.
+    pub(super) fn make_leasable(&mut self, position: EventPosition) {
+        if self.blocked_events.contains_key(&position) {
+            self.unblocked_events.push(position);
+        } else if !self.jobs.set_in_ready_list(&position, true) {
+            let is_suspect = self.jobs.get(&position).is_some_and(|job| self.is_suspected_crashing_job(&job));
+            if is_suspect {
+                self.suspected_crashing_jobs.push(position)
+            } else {
+                self.jobs_to_retry.push(position)
+            }
+        }
+    }
+
+    /// Rebuilds the per-key order and the lists of events that can be leased.
+    pub(super) fn rebuild_key_order_and_ready_lists(&mut self) {
+        self.per_key_ordering.clear();
+        (self.jobs_to_retry, self.unblocked_events, self.suspected_crashing_jobs) = Default::default();
+        self.jobs.clear_ready_list_flags();
+        let is_ordered = self.settings.ordered_by_key;
+        // A leased job stays ahead of the other events with its key. Due jobs come last, in the order of their release.
+        let mut jobs: Vec<(u64, EventPosition)> = Vec::new();
+        for (position, job) in self.jobs.iter() {
+            match job.state {
+                JobState::Failed => {}
+                JobState::Leased { .. } => jobs.push((0, position)),
+                JobState::Due => jobs.push((job.lease_id.max(2), position)),
+                _ => jobs.push((1, position)),
+            }
+        }
+        jobs.sort_unstable();
+        for (_, position) in jobs {
+            let Some(job) = self.jobs.get(&position) else { continue };
+            let is_first_for_key =
+                !is_ordered || job.key_hash.is_none_or(|key| self.per_key_ordering.insert(key, position));
+            if is_first_for_key && job.can_be_leased() {
+                self.make_leasable(position);
+            }
+        }
+        for (position, blocked) in &self.blocked_events {
+            if !is_ordered || self.per_key_ordering.insert(blocked.key_hash, *position) {
+                self.unblocked_events.push(*position);
+            }
         }
     }
 }

@@ -143,9 +143,8 @@ impl LaneProgress {
         self.add_skipped_range(first, next, true);
     }
 
-    /// Records the loss of an event that was redriven from the dead-letter stream. The lane already counts that event
-    /// as settled.
-    pub fn mark_redriven_event_lost(&mut self, offset: Offset) {
+    /// Records the loss of a scheduled or redriven event, which the lane already counts as settled.
+    pub fn mark_settled_event_lost(&mut self, offset: Offset) {
         self.losses.add(offset.0, offset.0 + 1);
         self.dirty_bitmap_chunks.insert(self.first_unsettled_offset.0 / EVENTS_PER_BITMAP_CHUNK);
     }

@@ -16,6 +16,8 @@ use crate::stored::GroupId;
 
 #[path = "isolation_tests.rs"]
 mod crashes;
+#[path = "scheduling_tests.rs"]
+mod delivery_times;
 #[path = "retention_tests.rs"]
 mod dropped_events;
 #[path = "merge_tests.rs"]

@@ -8,7 +8,7 @@ use meridian_types::{Cursor, Lane, Offset, StreamId};
 
 use super::Queue;
 use super::dead_letters::{DeadLetterStreamState, RedriveCall, RedriveResult};
-use super::jobs::{EventPosition, Job, JobState, KeyHash};
+use super::jobs::{EventPosition, Job, JobSource, JobState, KeyHash};
 use super::losses::LossCertainty;
 use super::restored_letters::RestoredLetters;
 
@@ -155,10 +155,12 @@ impl Queue {
                     break;
                 }
                 processed_letters += 1;
+                let mut job = Job::new(key_hash);
+                job.source = JobSource::Redrive;
                 if is_lost {
                     result.already_deleted_count += 1;
                     self.mark_dead_letter_lost(original_position);
-                } else if self.requeue_settled_event(original_position, key_hash) {
+                } else if self.requeue_settled_event(original_position, job) {
                     self.dead_letter_by_redriven_job.insert(
                         original_position,
                         EventPosition { lane, offset: Offset(next.0.saturating_sub(1)) },
@@ -190,23 +192,21 @@ impl Queue {
         let is_already_lost = self.find_loss(position) == Some(LossCertainty::Certain);
         if self.is_settled(position) && self.jobs.get(&position).is_none() && !is_already_lost {
             self.update_lane(position.lane, |lane_state| {
-                lane_state.progress.mark_redriven_event_lost(position.offset)
+                lane_state.progress.mark_settled_event_lost(position.offset)
             });
         }
     }
 
-    /// Creates a job for a settled event. Returns `false` if the event is unsettled or already has a job, or if the
+    /// Adds a job for a settled event. Returns `false` if the event is unsettled or already has a job, or if the
     /// table is full.
-    fn requeue_settled_event(&mut self, position: EventPosition, key: Option<KeyHash>) -> bool {
+    pub(super) fn requeue_settled_event(&mut self, position: EventPosition, job: Job) -> bool {
         if !self.is_settled(position) || self.jobs.get(&position).is_some() {
             return false;
         }
-        let mut job = Job::new(key);
-        job.is_redriven = true;
         if !self.jobs.add(position, job) {
             return false;
         }
-        let ordering_key = key.filter(|_| self.settings.ordered_by_key);
+        let ordering_key = job.key_hash.filter(|_| self.settings.ordered_by_key);
         if ordering_key.is_none_or(|key| self.per_key_ordering.insert(key, position)) {
             self.make_leasable(position);
         }

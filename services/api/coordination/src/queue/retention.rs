@@ -48,8 +48,7 @@ impl Queue {
     ) -> QueueBacklog {
         let (mut settled_event_count, mut dropped) = (0, 0);
         for (lane, lane_state) in &self.lanes {
-            let retained = first_retained.get(lane).copied().unwrap_or(lane_state.first_retained_offset);
-            let retained = retained.max(lane_state.first_untrimmed_offset);
+            let retained = self.first_retained_offset(*lane, first_retained);
             if origins.matches(*lane) {
                 settled_event_count += lane_state.progress.settled_count_from(retained);
             }
@@ -63,8 +62,18 @@ impl Queue {
         let records = self.dead_letter_state.streams.iter().filter(|(stream, _)| !is_deleted(**stream));
         let dead_letters: u64 = records.map(|(_, record)| record.retained_count_from(first_retained)).sum();
         let dead = dead_letters + self.jobs.failed_jobs().len() as u64;
-        let counts = v1::QueueCounts { dead, dropped, ..self.counts(is_deleted) };
+        let schedule = self.schedule_counts(first_retained);
+        let dropped = dropped + schedule.deleted;
+        let counts = v1::QueueCounts { dead, dropped, ..self.counts_with(schedule, is_deleted) };
         QueueBacklog { cursor: self.settled_cursor(), settled_event_count, counts }
+    }
+
+    /// Returns a lane's first retained offset from `lookup`, or else as last recorded.
+    pub(super) fn first_retained_offset(&self, lane: Lane, lookup: &BTreeMap<Lane, Offset>) -> Offset {
+        let (retained, untrimmed) = self.lanes.get(&lane).map_or_else(Default::default, |lane_state| {
+            (lane_state.first_retained_offset, lane_state.first_untrimmed_offset)
+        });
+        lookup.get(&lane).copied().unwrap_or(retained).max(untrimmed)
     }
 
     /// Records a gap: the lane's events from the read position up to `next` have been deleted.
@@ -92,8 +101,8 @@ impl Queue {
         // Skip a job that has failed since it was leased, because the job's dead letter reports the lost event.
         let is_unfailed_same_lease = |job: &Job| job.lease_id == lease_id && job.state != JobState::Failed;
         let Some(job) = self.jobs.get(&position).filter(is_unfailed_same_lease) else { return };
-        self.update_lane(position.lane, |lane_state| match job.is_redriven {
-            true => lane_state.progress.mark_redriven_event_lost(position.offset),
+        self.update_lane(position.lane, |lane_state| match job.is_event_settled() {
+            true => lane_state.progress.mark_settled_event_lost(position.offset),
             false => lane_state.progress.mark_lost(position.offset, position.offset.plus(1)),
         });
         self.settle_job(position);
@@ -148,7 +157,7 @@ impl Queue {
     pub(super) fn find_loss(&self, position: EventPosition) -> Option<LossCertainty> {
         let lane_state = self.lanes.get(&position.lane)?;
         let is_lost = match self.jobs.get(&position) {
-            Some(job) => !job.is_redriven && !is_leased_or_failed(&job),
+            Some(job) => !job.is_event_settled() && !is_leased_or_failed(&job),
             None if lane_state.progress.is_settled(position.offset) => {
                 return lane_state.progress.loss_at(position.offset);
             }
@@ -194,7 +203,7 @@ impl Queue {
         let claimed_jobs = self
             .jobs
             .jobs_in_range(lane, floor, retained)
-            .filter(|(_, job)| !job.is_redriven && is_leased_or_failed(job));
+            .filter(|(_, job)| !job.is_event_settled() && is_leased_or_failed(job));
         // An event that is already in memory is still delivered after retention deletes it, but not after an explicit
         // trim.
         let deliverable_offsets = lane_state.first_untrimmed_offset..retained;

@@ -6,10 +6,12 @@
 //! - for a row of settled events: the partition (u32), the origin (u32), the chunk number mod 256 (u8) and, unless it
 //!   is 0, the era (u32);
 //! - for a row of jobs: the page number (u16);
+//! - for a row of the schedule, which has the same kind: 0xFFFF and the page number (u32);
 //! - for the dead-letter row: nothing.
 //!
 //! Rows are written in key order, so an event is settled before its job is removed, and the job is removed before the
-//! dead-letter row changes.
+//! dead-letter row changes. A change that moves events into or out of the schedule removes no job, and has another order:
+//! a job precedes the removal of its schedule entry, and a new entry precedes the bitmap that passes its event.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -24,10 +26,11 @@ use v1::stored_job::State;
 use super::dead_letters::{
     DeadLetterBatch, DeadLetterState, DeadLetterStreamState, RedriveCall, RedriveResult, ReplayAfterReset,
 };
-use super::jobs::{EventPosition, Job, JobState, KeyHash};
+use super::jobs::{EventPosition, Job, JobSource, JobState, KeyHash};
 use super::losses::LostEvents;
 use super::progress::{LaneProgress, chunk_row_key};
 use super::restored_letters::RestoredLetters;
+use super::schedule_page::{ScheduleEntry, SchedulePage, decode_entries};
 use super::string_pool::StringId;
 use super::{LaneState, Queue};
 use crate::content_key::ContentKey;
@@ -43,6 +46,11 @@ const SUSPENDED_LEASE_FLAG: u64 = 1 << 63;
 /// Time for a worker to repeat the extension or acknowledgement that failed while its lease was suspended.
 const MIN_RESUMED_LEASE_DURATION: Duration = Duration::from_secs(5);
 
+/// Returns the key prefix of a queue's schedule. It is also the key of the last page of jobs, which the schedule follows.
+pub fn schedule_key_prefix(id: &GroupId) -> Vec<u8> {
+    [&id.jobs_key_prefix()[..], &u16::MAX.to_be_bytes()].concat()
+}
+
 impl Queue {
     pub fn has_content_key(&self) -> bool {
         self.content_key.is_some()
@@ -52,6 +60,7 @@ impl Queue {
     pub fn start_encrypting(&mut self, key: ContentKey) {
         self.content_key = Some(key);
         self.jobs.mark_all_dirty();
+        self.schedule.mark_pages_dirty(SchedulePage::has_keys);
     }
 
     /// Returns the rows that have changed since the last call, to be written to the log.
@@ -85,22 +94,33 @@ impl Queue {
                 rows.push(encode_row(key, &stored_settled));
             }
         }
+        let (bitmap_count, bitmaps_come_last) = (rows.len(), self.schedule.has_moved_entries());
         let written_ms = self.jobs.clock.wall_time(self.jobs.clock.now()).0;
+        let page_row = |key: Vec<u8>, page: v1::StoredJobs| {
+            if page.jobs.is_empty() && page.schedule.is_none() {
+                return StateRow { key: key.into(), value: bytes::Bytes::new() };
+            }
+            let mut stored = v1::StoredJobs { term, written_ms, ..page };
+            if let Some(content_key) = &self.content_key {
+                content_key.encrypt_jobs(&mut stored);
+            }
+            encode_row(key, &stored)
+        };
         for (page, jobs) in self.jobs.take_dirty_pages() {
             let key = [&id.jobs_key_prefix()[..], &page.to_be_bytes()].concat();
-            if jobs.is_empty() {
-                rows.push(StateRow { key: key.into(), value: bytes::Bytes::new() });
-                continue;
-            }
             let jobs = jobs
                 .into_iter()
                 .map(|(position, job)| self.encode_job(position, &job, lease_flags))
                 .collect();
-            let mut stored = v1::StoredJobs { term, jobs, written_ms, ..v1::StoredJobs::default() };
-            if let Some(content_key) = &self.content_key {
-                content_key.encrypt_jobs(&mut stored);
-            }
-            rows.push(encode_row(key, &stored));
+            rows.push(page_row(key, v1::StoredJobs { jobs, ..v1::StoredJobs::default() }));
+        }
+        for (number, page) in self.schedule.take_dirty_pages() {
+            let key = [&schedule_key_prefix(id)[..], &number.to_be_bytes()].concat();
+            let schedule = page.map(SchedulePage::to_stored);
+            rows.push(page_row(key, v1::StoredJobs { schedule, ..v1::StoredJobs::default() }));
+        }
+        if bitmaps_come_last {
+            rows.rotate_left(bitmap_count);
         }
         if std::mem::take(&mut self.dead_letter_state.is_dirty) {
             rows.push(encode_row(id.dead_letters_key(), &self.dead_letter_state.to_stored(term)));
@@ -115,6 +135,7 @@ impl Queue {
             self.dirty_lanes.insert(*lane);
         }
         self.jobs.mark_all_dirty();
+        self.schedule.mark_pages_dirty(|_| true);
         self.dead_letter_state.is_dirty = true;
     }
 
@@ -147,13 +168,17 @@ impl Queue {
             });
         }
         self.jobs.clock.update(now);
-        for (position, stored) in jobs {
+        self.restore_schedule(jobs);
+        for (position, stored) in jobs.iter().filter(|(_, stored)| stored.state() != State::Scheduled) {
             let mut is_in_bitmap_range = false;
             self.update_lane(position.lane, |lane_state| {
                 is_in_bitmap_range = lane_state.progress.is_in_bitmap_range(position.offset)
             });
             let mut job = Job::new(stored.key.map(KeyHash::new));
-            job.is_redriven = self.is_settled(*position);
+            job.source = job_source(self.is_settled(*position), stored);
+            if stored.state() == State::Due {
+                (job.lease_id, self.last_lease_id) = (stored.number, self.last_lease_id.max(stored.number));
+            }
             job.tries = u16::try_from(stored.tries).unwrap_or(u16::MAX);
             let can_add_job =
                 is_in_bitmap_range && self.jobs.has_capacity() && self.jobs.get(position).is_none();
@@ -172,12 +197,16 @@ impl Queue {
             self.jobs.update(position, |job, strings| {
                 job.last_failure_reason = strings.intern(super::truncate_failure_reason(&stored.reason));
                 job.state = match stored.state() {
-                    State::Unspecified | State::Waiting | State::Leased => JobState::WaitingForWorker,
+                    State::Unspecified | State::Waiting | State::Leased | State::Scheduled => {
+                        JobState::WaitingForWorker
+                    }
+                    State::Due => JobState::Due,
                     State::Delayed => JobState::Delayed { retry_at },
                     State::Dying => JobState::Failed,
                 };
             });
         }
+        self.drop_restored_events_from_buffers();
         self.rebuild_key_order_and_ready_lists();
         unsettleable_count
     }
@@ -186,6 +215,7 @@ impl Queue {
         let dead_letter_position = self.dead_letter_position_of(position);
         let (state, until, worker) = match job.state {
             JobState::WaitingForWorker => (State::Waiting, None, StringId::default()),
+            JobState::Due => (State::Due, None, StringId::default()),
             JobState::Leased { worker, expires_at } => (State::Leased, Some(expires_at), worker),
             JobState::LeaseExpired { worker, .. } => (State::Leased, None, worker),
             JobState::Delayed { retry_at } => (State::Delayed, Some(retry_at), StringId::default()),
@@ -203,7 +233,9 @@ impl Queue {
             number: job.lease_id,
             key: job.key_hash.map(KeyHash::get),
             reason: self.jobs.resolve_string(job.last_failure_reason).to_owned(),
-            again: job.is_redriven,
+            again: job.is_event_settled(),
+            scheduled: job.source == JobSource::Schedule,
+            key_check: 0,
             letter_lane: dead_letter_position.map(|dead_letter_position| dead_letter_position.lane.into()),
             letter_offset: dead_letter_position
                 .map_or(0, |dead_letter_position| dead_letter_position.offset.0),
@@ -223,6 +255,8 @@ pub struct QueueLoader {
     /// For each lane, the offset below which all events are settled, and the bitmaps of the settled events after that
     /// offset. The bitmaps are buffered here until all of them have been loaded.
     settled_bitmap_chunks: BTreeMap<Lane, (u64, Vec<v1::StoredSettled>)>,
+    /// Entries of the schedule that belong to a change which a crash interrupted.
+    interrupted_entries: Vec<(Lane, ScheduleEntry)>,
 }
 
 impl QueueLoader {
@@ -234,7 +268,14 @@ impl QueueLoader {
         let mut queue = Queue::new(settings, term, start);
         queue.jobs.clock.update(now);
         let row_key_prefixes = [id.settled_rows_key_prefix(), id.jobs_key_prefix(), id.dead_letters_key()];
-        Self { queue, group_id: id.clone(), row_key_prefixes, now, settled_bitmap_chunks: BTreeMap::new() }
+        Self {
+            queue,
+            group_id: id.clone(),
+            row_key_prefixes,
+            now,
+            settled_bitmap_chunks: BTreeMap::new(),
+            interrupted_entries: Vec::new(),
+        }
     }
 
     /// Sets the key with which the loaded queue encrypts the jobs that it writes.
@@ -264,6 +305,13 @@ impl QueueLoader {
         } else if let Some(suffix) = key.strip_prefix(&jobs_prefix[..]) {
             self.restore_lanes();
             let jobs = v1::StoredJobs::decode(&value[..]).ok().filter(|decoded| decoded.term == term);
+            if let [0xFF, 0xFF, a, b, c, d] = *suffix {
+                let page = jobs.and_then(|jobs| jobs.schedule);
+                if !value.is_empty() {
+                    self.load_schedule_page(u32::from_be_bytes([a, b, c, d]), page);
+                }
+                return;
+            }
             let page = suffix.first_chunk::<2>().map(|page| u16::from_be_bytes(*page));
             let (Some(jobs), Some(page)) = (jobs, page) else { return };
             jobs.jobs.iter().for_each(|stored| self.load_job(page, stored, jobs.written_ms));
@@ -278,6 +326,9 @@ impl QueueLoader {
     /// Returns the loaded queue. Its leases stay valid until they expire.
     pub fn finish(mut self) -> Queue {
         self.restore_lanes();
+        for (lane, entry) in self.interrupted_entries {
+            self.queue.recover_schedule_entry(lane, entry);
+        }
         // New lease ids must exceed the lease ids in the last dead-letter batch. Otherwise, a job that fails again
         // could be mistaken for part of that batch.
         let last_batch_letters = self
@@ -301,6 +352,25 @@ impl QueueLoader {
             let progress = LaneProgress::from_stored_chunks(Offset(floor), losses, chunks);
             self.queue.lane_progress_memory_bytes += progress.memory_bytes();
             self.queue.lanes.insert(lane, LaneState::new(progress));
+        }
+    }
+
+    /// `stored` is `None` for a row of another term, which is deleted because a schedule can be large.
+    fn load_schedule_page(&mut self, number: u32, stored: Option<v1::StoredSchedulePage>) {
+        let lane = stored
+            .as_ref()
+            .and_then(|page| lane_from_stored(&self.group_id, page.partition, page.origin.as_ref()));
+        let Some((stored, lane)) = stored.zip(lane) else { return self.queue.schedule.mark_dirty(number) };
+        self.queue.lane_state_mut(lane);
+        let (entries, interrupted): (Vec<_>, Vec<_>) =
+            decode_entries(&stored.times, &stored.keys).partition(|entry| {
+                let position = EventPosition { lane, offset: entry.offset };
+                self.queue.is_settled(position) && self.queue.jobs.get(&position).is_none()
+            });
+        self.queue.schedule.load_page(number, lane, &entries);
+        if !interrupted.is_empty() {
+            self.queue.schedule.mark_dirty(number);
+            self.interrupted_entries.extend(interrupted.into_iter().map(|entry| (lane, entry)));
         }
     }
 
@@ -340,12 +410,13 @@ impl QueueLoader {
         let remaining_time = remaining_time.min(max_remaining_time);
         let deadline_tick = self.queue.jobs.clock.to_tick(self.now.instant + remaining_time);
         let mut job = Job::new(stored.key.map(KeyHash::new));
-        (job.lease_id, job.is_redriven) = (stored.number, stored.again);
+        (job.lease_id, job.source) = (stored.number, job_source(stored.again, stored));
         job.tries = u16::try_from(stored.tries).unwrap_or(u16::MAX);
         self.queue.jobs.restore(page, position, job, |job, strings| {
             job.last_failure_reason = strings.intern(&stored.reason);
             job.state = match stored.state() {
-                State::Unspecified | State::Waiting => JobState::WaitingForWorker,
+                State::Unspecified | State::Waiting | State::Scheduled => JobState::WaitingForWorker,
+                State::Due => JobState::Due,
                 State::Leased => {
                     JobState::Leased { worker: strings.intern(&stored.worker), expires_at: deadline_tick }
                 }
@@ -465,6 +536,14 @@ impl DeadLetterState {
             dead_letters.stream_mut(newest_stream).dead_letter_count = stored.dead;
         }
         dead_letters
+    }
+}
+
+fn job_source(is_event_settled: bool, stored: &v1::StoredJob) -> JobSource {
+    match (is_event_settled, stored.scheduled) {
+        (false, _) => JobSource::Stream,
+        (true, true) => JobSource::Schedule,
+        (true, false) => JobSource::Redrive,
     }
 }
 

@@ -11,6 +11,7 @@ use v1::get_queued_event_response::State;
 use super::arrival_times::ArrivalTimes;
 use super::jobs::{EventPosition, Job, JobState, KeyHash};
 use super::losses::LossCertainty;
+use super::schedule::ScheduleCounts;
 use super::string_pool::worker_name_from_key;
 use super::{Queue, key_hash};
 use crate::group::CurrentTime;
@@ -18,7 +19,7 @@ use crate::queue_settings::saturating_millis;
 use crate::subscription::OriginFilter;
 
 impl Queue {
-    /// Returns the position before which all events are settled.
+    /// Returns the position before which all events are settled, which includes those in the schedule.
     pub fn settled_cursor(&self) -> Cursor {
         let mut cursor = self.start_cursor.clone();
         for (lane, lane_state) in &self.lanes {
@@ -72,9 +73,9 @@ impl Queue {
         !self.jobs.failed_jobs().is_empty()
     }
 
-    /// Whether the queue has no jobs, and therefore no timers.
+    /// Whether the queue has no jobs and no scheduled events, and therefore no timers.
     pub fn is_idle(&self) -> bool {
-        self.jobs.is_empty()
+        self.jobs.is_empty() && self.schedule.is_empty()
     }
 
     /// Returns the earliest deadline of any lease or delay.
@@ -85,6 +86,14 @@ impl Queue {
     /// Returns the number of the queue's events in each state. A dead letter counts as lost if `is_deleted` returns
     /// true for its dead-letter stream.
     pub fn counts(&self, is_deleted: impl Fn(StreamId) -> bool) -> v1::QueueCounts {
+        self.counts_with(self.schedule_counts(&BTreeMap::new()), is_deleted)
+    }
+
+    pub(super) fn counts_with(
+        &self,
+        schedule: ScheduleCounts,
+        is_deleted: impl Fn(StreamId) -> bool,
+    ) -> v1::QueueCounts {
         let (job_counts, failed_count) = (self.jobs.counts(), self.jobs.failed_jobs().len() as u64);
         let lost_dead_letters =
             self.dead_letter_state.streams.iter().filter(|(stream, _)| is_deleted(**stream));
@@ -96,7 +105,9 @@ impl Queue {
             dead: self.dead_letter_count() - lost_dead_letters + failed_count,
             redriven: job_counts.redriven_jobs,
             lost: lost_dead_letters,
-            dropped: self.lost_event_count(),
+            dropped: self.lost_event_count() + schedule.deleted,
+            scheduled: schedule.waiting,
+            due: schedule.due + job_counts.due_jobs,
         }
     }
 
@@ -112,11 +123,14 @@ impl Queue {
     /// Returns an event's status. For a settled event, the queue does not know whether it was dead-lettered. For an
     /// event reported as waiting, the queue does not know whether the stream contains it.
     pub fn event_status(&self, position: EventPosition) -> v1::GetQueuedEventResponse {
+        if let Some(status) = self.scheduled_event_status(position) {
+            return status;
+        }
         if let Some(loss) = self.find_loss(position) {
             let reason = match loss {
                 LossCertainty::Certain => {
-                    "retention, a trim or a skipped transaction removed the event before a worker \
-                     processed it"
+                    "retention, a trim, compaction or a skipped transaction removed the event before a \
+                     worker processed it"
                 }
                 LossCertainty::Possible => {
                     "retention or a trim deleted unprocessed events near this offset; the queue no \
@@ -167,7 +181,7 @@ impl Queue {
             ..v1::GetQueuedEventResponse::default()
         };
         match job.state {
-            JobState::WaitingForWorker | JobState::LeaseExpired { .. } => {
+            JobState::WaitingForWorker | JobState::Due | JobState::LeaseExpired { .. } => {
                 waiting_event_status(self.blocking_event(position, job.key_hash), status)
             }
             JobState::Leased { worker, expires_at } => v1::GetQueuedEventResponse {

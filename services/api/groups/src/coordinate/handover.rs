@@ -77,15 +77,13 @@ impl GroupRequestContext<'_> {
         }
         let _handover_guard = self.group_cell.handover_lock.lock().await;
         let (is_standby, status, term, ticket, last_offer) = {
-            let state = self.state()?;
+            let mut state = self.state()?;
             let is_standby = state.active_region != ActiveRegion::Local;
-            (
-                is_standby,
-                refusal(&state, request.min_term),
-                state.term,
-                state.last_write_ticket,
-                state.offered_seq,
-            )
+            let status = refusal(&state, request.min_term);
+            if let Some(queue_state) = state.queue_state.as_mut().filter(|_| status.is_none()) {
+                queue_state.offered_at = Some(self.manager.now().instant);
+            }
+            (is_standby, status, state.term, state.last_write_ticket, state.offered_seq)
         };
         if is_standby {
             return self.report_stored_handover(request.min_term).await;

@@ -105,14 +105,19 @@ impl QueueHandle {
             offset: Offset(request.offset),
         };
         Box::pin(self.manager.refresh_first_retained_offsets(&self.group_cell)).await;
-        let ((response, dead_letters, is_redriven), ticket) = self.update(|queue_state, now| {
-            queue_state.queue.tick(now);
-            (
-                queue_state.queue.event_status(position),
-                queue_state.queue.dead_letter_count(),
-                queue_state.queue.dead_letter_position_of(position).is_some(),
-            )
-        })?;
+        let ((response, dead_letters, is_redriven, is_scheduled), ticket) =
+            self.update(|queue_state, now| {
+                queue_state.queue.tick(now);
+                let status = queue_state.queue.event_status(position);
+                let is_scheduled =
+                    status.state() == State::Waiting && queue_state.queue.is_scheduled(position);
+                (
+                    status,
+                    queue_state.queue.dead_letter_count(),
+                    queue_state.queue.dead_letter_position_of(position).is_some(),
+                    is_scheduled,
+                )
+            })?;
         self.wait_persisted(ticket).await?;
         let response = self.explain_if_before_queue_start(position, response);
         // An event that a transaction withholds from workers appears in the queue as waiting, and later as done. Check
@@ -125,19 +130,19 @@ impl QueueHandle {
         {
             return Ok(withheld);
         }
-        match response.state() {
+        let status = match response.state() {
             State::Done | State::Lost if dead_letters > 0 => match self.find_dead_letter(position).await? {
-                Some(letter) => Ok(v1::GetQueuedEventResponse {
+                Some(letter) => v1::GetQueuedEventResponse {
                     state: State::Dead.into(),
                     tries: letter.tries,
                     reason: letter.failure_reason,
                     ..response
-                }),
-                None => Ok(response),
+                },
+                None => response,
             },
             // The queue may not track an event that was never delivered, so look in the log to see whether the event
             // exists and is delayed.
-            State::Waiting if response.tries == 0 && !is_redriven => {
+            State::Waiting if response.tries == 0 && !is_redriven && !is_scheduled => {
                 let (gateway, EventPosition { lane, offset }) = (self.manager.gateway(), position);
                 let mut hlc = gateway.find_frame(lane, offset).await?.map(|(_, hlc)| hlc);
                 if hlc.is_none() && gateway.reads().tier().is_some() {
@@ -155,15 +160,22 @@ impl QueueHandle {
                 };
                 let (delayed_until, _) =
                     self.update(|queue_state, now| queue_state.queue.delayed_until(position, hlc, now))?;
-                Ok(match delayed_until {
+                match delayed_until {
                     None => response,
                     Some(Timestamp(until_ms)) => {
                         v1::GetQueuedEventResponse { state: State::Delayed.into(), until_ms, ..response }
                     }
-                })
+                }
             }
-            _ => Ok(response),
+            _ => response,
+        };
+        let is_untried = status.tries == 0 && status.reason.is_empty() && !is_redriven;
+        if is_untried
+            && matches!(status.state(), State::Waiting | State::Delayed | State::BehindKey | State::Done)
+        {
+            return Box::pin(self.explain_from_content(position, status)).await;
         }
+        Ok(status)
     }
 
     /// Adds an explanation to `response` if the event precedes the queue's start position. Such an event is reported as

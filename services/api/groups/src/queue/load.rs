@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use meridian_coordination::queue::Queue;
-use meridian_coordination::queue::rows::QueueLoader;
+use meridian_coordination::queue::rows::{QueueLoader, schedule_key_prefix};
 use meridian_coordination::queue_settings::QueueSettings;
 use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::FeatureLevel;
@@ -91,6 +91,9 @@ pub(crate) async fn load_queue_from_log(
         let has_jobs = prefix == id.jobs_key_prefix();
         let mut pager = RowPager::new(source, prefix);
         while let Some(mut page) = pager.next_page(manager).await? {
+            if NodeMutant::ScheduledJobsForgotten.is_enabled() {
+                page.retain(|row| !row.key.starts_with(&schedule_key_prefix(id)));
+            }
             if has_jobs && omits_encrypted_jobs {
                 page.retain(|row| key_id_of_job_row(row).is_none());
             } else if has_jobs {

@@ -11,13 +11,15 @@ use super::reader::run_stream_reader;
 
 /// Maximum interval between checks of the queue's timers.
 const TIMER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a queue with scheduled events and no workers looks for new ones.
+const LANE_INSPECTION_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive failures to publish dead letters after which a warning is logged. It is high enough that a
 /// routine leader election does not cause a warning.
 const DEAD_LETTER_FAILURES_BEFORE_WARNING: u32 = 10;
 
 impl QueueHandle {
-    /// Starts the background tasks that are needed and not yet running. `has_worker` is true if a worker is requesting
-    /// events.
+    /// Starts the background tasks that are needed and not yet running. `has_worker` is true if the stream must be read,
+    /// as for a worker's request.
     pub fn start_background_tasks(&self, has_worker: bool) -> Result<(), ApiError> {
         let ((should_start_maintenance, should_start_reader), _) = self.update(|queue_state, now| {
             let should_start_maintenance = !queue_state.queue.is_idle()
@@ -45,7 +47,7 @@ impl QueueHandle {
 
 impl QueueHandle {
     /// Spawns a task that is cancelled when the node drains, so that it releases the node's storage.
-    fn spawn_until_node_drains(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn spawn_until_node_drains(&self, task: impl Future<Output = ()> + Send + 'static) {
         let manager = self.manager.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -57,7 +59,7 @@ impl QueueHandle {
 }
 
 async fn run_queue_maintenance(queue: QueueHandle) {
-    let mut consecutive_failures = 0_u32;
+    let (mut consecutive_failures, mut inspected_at) = (0_u32, Instant::now());
     loop {
         // Stop maintenance if the stream is deleted or has left this region, because its events cannot be read. Keep
         // the in-flight events, in case the stream is undeleted.
@@ -71,15 +73,23 @@ async fn run_queue_maintenance(queue: QueueHandle) {
                 queue_state.has_maintenance_task,
                 queue_state.queue.has_failed_jobs(),
                 queue_state.queue.next_deadline(),
+                queue_state.queue.has_scheduled_events(),
             )
         });
         // The queue was deleted or reset.
-        let Ok(((has_expired, is_active, has_dead_letters, next_timer), _)) = tick_result else { return };
+        let Ok(((has_expired, is_active, has_dead_letters, next_timer, has_schedule), _)) = tick_result
+        else {
+            return;
+        };
         if has_expired {
             queue.group_cell.waiting_workers.notify_one();
         }
         if !is_active || queue.coordinator.is_deposed_or_failed() {
             return;
+        }
+        if has_schedule && inspected_at.elapsed() >= LANE_INSPECTION_INTERVAL {
+            inspected_at = Instant::now();
+            queue.start_lane_inspection();
         }
         let mut wake_at = Instant::now() + TIMER_POLL_INTERVAL;
         if has_dead_letters {

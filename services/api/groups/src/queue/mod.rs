@@ -5,6 +5,7 @@
 
 mod dead_letter_batch;
 mod dead_letters;
+mod event_filter;
 pub(crate) mod exposure;
 mod fetch;
 pub mod handle;
@@ -16,4 +17,5 @@ pub(crate) mod residency;
 mod restore;
 pub mod resume;
 pub mod retention;
+pub mod schedule;
 mod transactions;

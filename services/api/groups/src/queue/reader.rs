@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_coordination::group::CurrentTime;
+use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::{BlockingTransaction, StreamReaderAction, copy_out_of_batch_buffer};
 use meridian_reads::known_barriers::{KnownBarriers, uses_barriers};
 use meridian_reads::recovered_logs::RecoveredLogs;
@@ -17,6 +18,7 @@ use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::{Format, From};
 
+use super::event_filter::FilteredEvents;
 use super::handle::QueueHandle;
 use crate::runtime::coordinator::QueueState;
 use meridian_gateway::subscribe::next_event::hlc_at;
@@ -30,6 +32,8 @@ const READER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// be disconnected as a slow consumer.
 const BUFFER_FULL_TIMEOUT: Duration = Duration::from_secs(5);
 const READER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The reader of a queue without workers pauses for this long after a request for a handover, which needs unchanged rows.
+const HANDOVER_PAUSE: Duration = Duration::from_secs(10);
 /// The shortest time between two checks whether open transactions have ended. An abort delivers no event.
 const TRANSACTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Flow-control credit of the subscription.
@@ -68,6 +72,16 @@ fn exclude_withheld_events(
             lane_ends.set(origin, partition, end);
         }
     }
+}
+
+fn events_of(responses: &[v1::SubscribeResponse]) -> impl Iterator<Item = (Lane, &v1::StoredEvent)> + Send {
+    let batches = responses.iter().filter_map(|response| match &response.response {
+        Some(ResponseKind::Events(v1::Events { lane: Some(lane), events, .. })) => {
+            Some((Lane::try_from(lane).ok()?, events))
+        }
+        _ => None,
+    });
+    batches.flat_map(|(lane, events)| events.iter().map(move |event| (lane, event)))
 }
 
 /// Reads the stream into the queue until no worker has requested events for `READER_IDLE_TIMEOUT`.
@@ -116,9 +130,14 @@ impl QueueHandle {
 
     /// Returns what the queue's reader should do next. The reader pauses while the node's memory budget is exhausted.
     fn next_read_action(&self, queue_state: &mut QueueState, now: CurrentTime) -> StreamReaderAction {
-        if self.coordinator.memory_budget.is_full() {
+        let polled_at = queue_state.queue.last_worker_poll().map(|(_, polled_at)| polled_at);
+        let is_handing_over = queue_state.offered_at.is_some_and(|offered_at| {
+            polled_at < Some(offered_at) && now.instant < offered_at + HANDOVER_PAUSE
+        });
+        if is_handing_over || self.coordinator.memory_budget.is_full() {
             StreamReaderAction::Pause
         } else {
+            queue_state.queue.schedule_buffered_events(now);
             queue_state.queue.next_read_action(now)
         }
     }
@@ -190,7 +209,9 @@ impl QueueHandle {
                 self.refresh_lane_ends(&messages, lane_ends).await?;
                 ranks = self.rank_responses(&messages).await?;
             }
-            self.buffer_responses(messages, ranks)?;
+            let filtered = self.apply_filter(events_of(&messages)).await?;
+            let honours_delivery_times = self.honours_delivery_times(events_of(&messages)).await?;
+            self.buffer_responses(messages, ranks, &filtered, honours_delivery_times)?;
         }
     }
 
@@ -338,19 +359,28 @@ impl QueueHandle {
         &self,
         mut responses: Vec<v1::SubscribeResponse>,
         ranks: Vec<Rank>,
+        filtered: &FilteredEvents,
+        honours_delivery_times: bool,
     ) -> Result<(), ApiError> {
         for response in &mut responses {
             if let Some(ResponseKind::Events(events)) = &mut response.response {
                 events.events.iter_mut().for_each(copy_out_of_batch_buffer);
             }
         }
+        let (mut excluded_count, mut needs_maintenance) = (0, false);
         let (has_caught_up, _) = self.update(|queue_state, now| {
+            queue_state.queue.ignores_delivery_times = !honours_delivery_times;
             let (mut has_caught_up, mut ranks) = (false, ranks.into_iter());
             for response in responses {
                 match response.response {
                     Some(ResponseKind::Events(v1::Events { lane: Some(lane), hlc, events, .. })) => {
                         let rank = ranks.next().unwrap_or(Hlc(hlc).into());
-                        queue_state.queue.on_events(Lane::try_from(&lane)?, rank, events, now);
+                        let lane = Lane::try_from(&lane)?;
+                        let offsets = events.iter().map(|event| Offset(event.offset));
+                        let excluded = offsets
+                            .filter(|&offset| filtered.get(&EventPosition { lane, offset }) == Some(&None));
+                        excluded_count += queue_state.queue.exclude_events(lane, excluded);
+                        queue_state.queue.on_events(lane, rank, events, now);
                     }
                     Some(ResponseKind::Gap(v1::Gap { lane: Some(lane), first, next, .. })) => {
                         let lane = Lane::try_from(&lane)?;
@@ -372,8 +402,14 @@ impl QueueHandle {
                 }
             }
             queue_state.has_caught_up |= has_caught_up;
+            queue_state.queue.schedule_buffered_events(now);
+            needs_maintenance = queue_state.queue.has_scheduled_events() && !queue_state.has_maintenance_task;
             Ok::<bool, ApiError>(has_caught_up)
         })?;
+        self.manager.gateway().metrics().filtered_out_events.inc_by(excluded_count);
+        if needs_maintenance {
+            self.start_background_tasks(false)?;
+        }
         if has_caught_up? {
             // Wake workers that did not ask to wait, so that they get an empty response.
             self.group_cell.waiting_workers.notify_waiters();

@@ -88,6 +88,7 @@ impl QueueHandle {
             // must not compete for that wake-up, because it could consume the wake-up and leave the event unclaimed.
             let event_notification =
                 self.group_cell.waiting_workers.notified(lease_request.lanes.matches_all() && !was_isolating);
+            self.update(|queue_state, now| queue_state.queue.release_due_events(&lease_request.lanes, now))?;
             self.start_background_tasks(true)?;
             let ((leased, next_event_at, has_caught_up, stalled, is_isolating), ticket) =
                 self.update(|queue_state, now| {
@@ -107,9 +108,12 @@ impl QueueHandle {
             if !leased.is_empty() {
                 // Wake the next worker now, so that it need not wait for this delivery.
                 self.group_cell.waiting_workers.notify_any_lane_worker();
-                let events = self.deliver_leased_events(leased, ticket).await?;
+                let (events, has_filtered) = self.deliver_leased_events(leased, ticket).await?;
                 if !events.is_empty() {
                     return Ok(v1::ReceiveResponse { events, stalled, ..Default::default() });
+                }
+                if has_filtered && Instant::now() < deadline.max(started_at + MIN_WAIT_WHILE_CATCHING_UP) {
+                    continue;
                 }
             }
             if std::mem::replace(&mut was_isolating, is_isolating) != is_isolating {
@@ -149,12 +153,13 @@ impl QueueHandle {
         }
     }
 
-    /// Waits until the leases are persisted, and then returns the leased events with their contents.
+    /// Waits until the leases are persisted, and then returns the leased events with their contents. Also returns
+    /// whether the filter has removed any.
     async fn deliver_leased_events(
         &self,
         mut leased: Vec<LeasedEvent>,
         ticket: WriteTicket,
-    ) -> Result<Vec<v1::LeasedEvent>, ApiError> {
+    ) -> Result<(Vec<v1::LeasedEvent>, bool), ApiError> {
         let undelivered_lease_ids = leased.iter().map(|leased| (leased.position, leased.lease_id)).collect();
         let mut lease_guard = LeaseGuard { queue: self, undelivered_lease_ids };
         // Start the maintenance task if it is not running, because that task expires the leases that were just
@@ -181,15 +186,23 @@ impl QueueHandle {
         persisted?;
         let FetchedEvents { mut contents, hidden_positions, unavailable_lanes, positions_over_byte_limit } =
             fetched;
+        for leased in &mut leased {
+            leased.content = leased.content.take().or_else(|| contents.remove(&leased.position));
+        }
+        let filtered = self.apply_filter(events_to_filter(&leased)).await?;
+        if !filtered.is_empty() {
+            self.settle_filtered_events(&filtered, &mut lease_guard.undelivered_lease_ids)?;
+            leased.retain(|leased| !filtered.contains_key(&leased.position));
+        }
         let (mut events, mut response_bytes, mut lost_events, mut delayed_leases) =
             (Vec::new(), 0, Vec::new(), BTreeMap::<EventPosition, u64>::new());
         let now = std::time::Instant::now();
-        for LeasedEvent { position, lease_id, tries, expires_at, content } in leased {
+        for LeasedEvent { position, lease_id, tries, expires_at, content, .. } in leased {
             // If persisting was slow, the lease may have expired and gone to another worker.
             if positions_over_byte_limit.contains(&position) || expires_at <= now {
                 continue;
             }
-            let Some(content) = content.or_else(|| contents.remove(&position)) else {
+            let Some(content) = content else {
                 lease_guard.undelivered_lease_ids.remove(&position);
                 if unavailable_lanes.contains(&position.lane) {
                     delayed_leases.insert(position, lease_id);
@@ -235,7 +248,7 @@ impl QueueHandle {
         self.update(|queue_state, _| {
             events.retain(|(lease_id, _)| queue_state.queue.mark_lease_sent(*lease_id));
         })?;
-        Ok(events.into_iter().map(|(_, event)| event).collect())
+        Ok((events.into_iter().map(|(_, event)| event).collect(), !filtered.is_empty()))
     }
 
     /// Releases leases without counting them as delivery attempts.
@@ -258,6 +271,12 @@ impl QueueHandle {
         self.group_cell.waiting_workers.notify_one();
         Ok(())
     }
+}
+
+/// A redrive bypasses the filter, which may be what failed on the event.
+fn events_to_filter(leased: &[LeasedEvent]) -> impl Iterator<Item = (Lane, &v1::StoredEvent)> + Send {
+    let leased = leased.iter().filter(|leased| !leased.is_redriven);
+    leased.filter_map(|leased| Some((leased.position.lane, &leased.content.as_ref()?.event)))
 }
 
 /// Returns whether another event fits into a response of the given size.

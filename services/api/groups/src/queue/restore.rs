@@ -29,6 +29,9 @@ impl QueueHandle {
             true => Box::pin(self.prepare_dead_letter_stream(&request.jobs)).await?,
             false => String::new(),
         };
+        if request.jobs.iter().any(|job| job.scheduled || job.state() == v1::stored_job::State::Scheduled) {
+            Box::pin(self.manager.gateway().raise_feature_level(FeatureLevel::V0_4)).await?;
+        }
         let mut jobs = Vec::new();
         for job in &request.jobs {
             let lane = v1::Lane { stream_id: self.id.stream.0, partition: job.partition, origin: job.origin };
@@ -43,7 +46,8 @@ impl QueueHandle {
         }
         let letters = request.letters.as_ref().map(|letters| self.validate_letters(letters)).transpose()?;
         let (repeated_count, ticket) = self.update(|queue_state, now| {
-            let is_unused = !queue_state.has_reader_task && queue_state.queue.lease_holders().is_empty();
+            let has_workers = queue_state.has_reader_task && queue_state.queue.last_worker_poll().is_some();
+            let is_unused = !has_workers && queue_state.queue.lease_holders().is_empty();
             if let Some(letters) = letters.filter(|_| is_unused) {
                 queue_state.queue.restore_dead_letters(letters);
             }

@@ -98,7 +98,8 @@ impl GroupManager {
     /// Updates the first retained offsets of the queue in `cell`, if there is one. If the lookup fails, the previous
     /// values stay.
     pub async fn refresh_first_retained_offsets(&self, cell: &GroupCell) {
-        let cursor = cell.lock().and_then(|state| Some(state.queue_state.as_ref()?.queue.settled_cursor()));
+        let cursor =
+            cell.lock().and_then(|state| Some(state.queue_state.as_ref()?.queue.unfinished_cursor()));
         let Some(cursor) = cursor else { return };
         let Ok(retained) = self.first_retained_offsets(&cursor).await else { return };
         let Some(mut state) = cell.lock() else { return };

@@ -12,8 +12,9 @@ use meridian_coordination::group::{CurrentTime, Group, TimeAndPartitionHlcs};
 use meridian_coordination::queue::Queue;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::TransactionTable;
+use meridian_gateway::subscribe::event_filter::Filter;
 use meridian_shard::ShardHandle;
-use meridian_types::{Clock, LeaderEpoch, RegionId, Seq, ShardId, StreamId, TenantId};
+use meridian_types::{Clock, Lane, LeaderEpoch, Offset, RegionId, Seq, ShardId, StreamId, TenantId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -39,7 +40,7 @@ pub enum ActiveRegion {
 /// A work queue and the state of the tasks that this node runs for it.
 pub struct QueueState {
     pub queue: Queue,
-    /// Time of the last request from a worker.
+    /// Time of the last request for events, which keeps the reader running.
     pub last_request_at: Instant,
     /// Whether a task is reading the stream for this queue.
     pub has_reader_task: bool,
@@ -49,6 +50,14 @@ pub struct QueueState {
     pub stalled_transactions: Vec<meridian_wire::v1::StalledTransaction>,
     /// Whether a task is handling the queue's lease expiry, delays and dead letters.
     pub has_maintenance_task: bool,
+    /// The filter that was last compiled, with its source.
+    pub compiled_filter: Option<(String, Arc<Filter>)>,
+    /// Whether a task is looking for scheduled or filtered events on behalf of absent workers.
+    pub is_inspecting_lanes: bool,
+    /// The offset of each lane that such a task has last looked at.
+    pub inspected_offsets: BTreeMap<Lane, Offset>,
+    /// When the queue was last offered to another region.
+    pub offered_at: Option<Instant>,
 }
 
 impl QueueState {
@@ -61,7 +70,16 @@ impl QueueState {
             has_caught_up: false,
             stalled_transactions: Vec::new(),
             has_maintenance_task: false,
+            compiled_filter: None,
+            is_inspecting_lanes: false,
+            inspected_offsets: BTreeMap::new(),
+            offered_at: None,
         }
+    }
+
+    /// Prefetched events stay, because the filter is applied again at delivery.
+    pub fn on_filter_changed(&mut self) {
+        self.inspected_offsets.clear();
     }
 }
 

@@ -318,7 +318,7 @@ async fn measure_queue(
 ) -> Option<GroupMeasurements> {
     let (cursor, dead_letter_streams) = queue.read(|queue| {
         (
-            queue.settled_cursor(),
+            queue.unfinished_cursor(),
             if queue.dead_letter_count() > 0 { queue.dead_letter_streams() } else { Vec::new() },
         )
     })?;
@@ -330,8 +330,10 @@ async fn measure_queue(
         (backlog, queue.worker_count(Instant::now()), queue.term, queue.settings.delivery_delay)
     })?;
     let (cursor, settled_events, counts) = (backlog.cursor, backlog.settled_event_count, backlog.counts);
-    let lag =
-        stream_lag.lag(&cursor, origins).await.map(|lag| queue_lag(lag, settled_events, counts.redriven));
+    let lag = stream_lag
+        .lag(&cursor, origins)
+        .await
+        .map(|lag| queue_lag(lag, settled_events, counts.redriven + counts.due));
     // Leave out events that are blocked by an earlier event with the same key. If that earlier event is deliverable, it
     // is counted, so the queue still shows pending work.
     let deliverable_event_count =
@@ -343,7 +345,7 @@ async fn measure_queue(
             }
             events => events,
         };
-    let position_hash = hash_group_position(&cursor, &[term, settled_events, counts.redriven]);
+    let position_hash = hash_group_position(&cursor, &[term, settled_events, counts.redriven, counts.due]);
     Some(GroupMeasurements {
         member_count,
         lag,

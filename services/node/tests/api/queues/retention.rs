@@ -10,7 +10,7 @@ use meridian_batch::set_transactional_flag;
 use super::*;
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 
-async fn trim(node: &TestNode, stream: u64, first_kept_offset: u64) {
+pub(super) async fn trim(node: &TestNode, stream: u64, first_kept_offset: u64) {
     let mut trim_cursor = Cursor::start(StreamId(stream));
     trim_cursor.set(Origin::first(RegionId(1)), Partition(0), Offset(first_kept_offset));
     let trim =

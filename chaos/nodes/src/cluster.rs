@@ -39,6 +39,8 @@ pub struct Cluster {
     pub finished_workloads: Cell<usize>,
     pub write_confirmed: Notify,
     pub possible_forced_failovers: Cell<u32>,
+    /// The furthest that any node's clock has been ahead so far.
+    pub max_clock_lead_ms: Cell<u64>,
     /// The periods in which a whole region is cut off from all other nodes.
     pub isolations: RefCell<Vec<(String, Range<Instant>)>>,
     /// Set while `--survive region` is known to be in force.
@@ -94,6 +96,7 @@ impl Cluster {
             finished_workloads: Cell::default(),
             write_confirmed: Notify::new(),
             possible_forced_failovers: Cell::default(),
+            max_clock_lead_ms: Cell::default(),
             isolations: RefCell::default(),
             surviving_since: Cell::default(),
             was_survival_switched_off: Cell::default(),

@@ -5,6 +5,7 @@ use std::num::NonZero;
 use meridian_sdk::types::mutant::NodeMutant::{self, *};
 
 use crate::plan::Workload::{self, *};
+use crate::plan::features::FIRST_FEATURE_SEED;
 use crate::plan::moves::FIRST_MOVING_SEED;
 use crate::plan::storage::StorageOptions;
 use crate::plan::{Action, Plan};
@@ -40,6 +41,9 @@ const MUTANTS: &[Target] = &[
     (EvictBeforeUpload, Events, &["1 x 3", "HungBucket"]),
     (SwitchWithoutTail, Events, &["only moves", "Events on Regional", "3 x 1", "200 ms apart", "move Shards"]),
     (OldCopyNotPurged, Restriction, &["only moves", "2 x 1", "RestrictStream"]),
+    (ReusedKeyAccepted, Idempotency, &["features", "1 x 3"]),
+    (FilterFailureHidden, Events, &["features", "1 x 3"]),
+    (ScheduledJobsForgotten, Queue, &["features", "delivery times", "1 x 3", "PowerLoss"]),
 ];
 
 pub fn find(name: &str) -> Result<Target, Error> {
@@ -71,7 +75,11 @@ impl Hunt {
     }
 
     fn catch(&self, mutant: NodeMutant, workload: Workload, texts: &[&str]) -> Result<bool, Error> {
-        let first_seed = if texts.contains(&"only moves") { FIRST_MOVING_SEED } else { 0 };
+        let first_seed = match texts[0] {
+            "only moves" => FIRST_MOVING_SEED,
+            "features" => FIRST_FEATURE_SEED,
+            _ => 0,
+        };
         let plans = (self.from.max(first_seed)..=u64::MAX).map(Plan::from_seed).filter(|plan| {
             matches!(plan.workloads[..], [(only, _)] if only == workload)
                 // Damage can cause the same failures as a mutant.

@@ -2,6 +2,7 @@
 
 pub mod balancing;
 pub mod conversions;
+pub mod features;
 pub mod moves;
 pub mod storage;
 mod survival;
@@ -68,6 +69,8 @@ pub struct Plan {
     pub conversions: Option<conversions::Conversions>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub moves: Vec<moves::StreamMove>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub features: Option<features::FeatureOptions>,
     /// A plan without workloads measures the idle cluster.
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
@@ -89,6 +92,7 @@ pub enum Workload {
     Compaction,
     Conversion,
     Restriction,
+    Idempotency,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -254,6 +258,7 @@ impl Plan {
             zones: None,
             conversions: None,
             moves: Vec::new(),
+            features: None,
             mutant: None,
         };
         if let Some(zoned) = ZoneOptions::pick_plan(&plan) {
@@ -281,6 +286,7 @@ impl Plan {
         if plan.is_converting_seed() {
             return plan.with_conversions(random).with_moves();
         }
+        plan.add_features();
         if seed % 5 >= 3 && plan.can_survive() {
             plan.add_survival(random);
         }
@@ -553,6 +559,7 @@ impl fmt::Display for Plan {
             write!(f, ", {} stream moves", self.moves.len())?;
         }
         self.moves.iter().try_for_each(|planned| write!(f, ", {planned}"))?;
+        self.features.iter().try_for_each(|features| write!(f, ", {features}"))?;
         self.mutant.iter().try_for_each(|name| write!(f, ", mutant {name}"))?;
         self.workloads.iter().try_for_each(|(workload, kind)| write!(f, ", {workload:?} on {kind:?}"))
     }

@@ -173,8 +173,9 @@ async fn inject_fault(cluster: &Cluster, step: &Step) {
         Action::LoseResponses => impair(&targets, &[CLIENT_HOST], None),
         Action::ResetConnections => return on_targets(&Fault::ResetConnections),
         Action::ClockJump => {
-            let millis = rand::random_range(-10..=10) * 10_i64.pow(rand::random_range(2..7));
+            let millis: i64 = rand::random_range(-10..=10) * 10_i64.pow(rand::random_range(2..7));
             cluster.add_to_timeline(format_args!("the clock is off by {millis} ms"));
+            cluster.max_clock_lead_ms.update(|lead| lead.max(u64::try_from(millis).unwrap_or(0)));
             on_targets(&|host| Fault::ClockOffset { host, millis });
         }
         Action::FullDisk => {

@@ -116,6 +116,18 @@ pub enum Invariant {
     PausedBalancingMovesNothing,
     /// Whatever the faults, idle links hold none of the memory that all of a node's links share.
     LinksFreeTheirMemory,
+    /// Within its scope, an idempotency key has one content and one position, even after its event is deleted.
+    IdempotencyKeysAreUnique,
+    /// A repeat of an idempotency key is flagged as a duplicate, and is refused only if its content differs.
+    RepeatsAreRecognised,
+    /// A subscription, group or queue with a filter receives the events that match it, and no others.
+    FiltersAreExact,
+    /// A subscription is told of each event on which its filter cannot be evaluated.
+    FilterFailuresAreReported,
+    /// No job is leased before its delivery time, unless a node's clock has been ahead by as much.
+    JobsWaitForTheirTime,
+    /// A queue counts a job that is not due as scheduled, or as lost once it is deleted.
+    WaitingJobsAreAccountedFor,
     /// Without faults, valid requests succeed and readers catch up.
     Progress,
     /// A node does not crash, and exits only when it is stopped.

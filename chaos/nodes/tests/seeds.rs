@@ -266,6 +266,38 @@ fn moves_with_a_deliberate_bug_are_caught() {
     assert!(simulator(&["mutants", "OldCopyNotPurged"], 0).contains("RestrictionsHold"));
 }
 
+/// The tests whose names start with `features_` run in the rotation.
+fn feature_seed_reaches(features: &[&str], counters: &[&str]) {
+    next_seed_reaches("1000000", features, counters);
+}
+
+#[test]
+fn features_keep_idempotency_keys_through_failovers_and_log_compaction() {
+    feature_seed_reaches(
+        &["3 x 1", "survives", "compacted, Idempotency on Home"],
+        &[
+            "idempotency: checked with scope Cluster",
+            "idempotency: duplicate from an earlier home",
+            "idempotency: duplicate in another region",
+            "idempotency: duplicate of a deleted event",
+            "idempotency: duplicate of an unacknowledged event",
+            "idempotency: other content refused",
+        ],
+    );
+}
+
+#[test]
+fn features_with_a_deliberate_bug_are_caught() {
+    for (mutant, invariant) in [
+        ("ReusedKeyAccepted", "IdempotencyKeysAreUnique"),
+        ("FilterFailureHidden", "FilterFailuresAreReported"),
+        ("ScheduledJobsForgotten", "LossesAreReported"),
+    ] {
+        let output = simulator(&["mutants", mutant], 0);
+        assert!(output.contains(invariant), "{output}");
+    }
+}
+
 #[test]
 fn a_mutant_is_caught() {
     assert!(simulator(&["mutants", "CommitNotFenced"], 0).contains("OneOwnerAtATime"));

@@ -228,6 +228,18 @@ impl Table<'_> {
             require_same(survivors, native, &format!("in {first_region} and {region}"))?;
             let kafka = BTreeSet::from_iter(partitions.concat());
             require_same(native, &kafka, &format!("of native and Kafka readers in {region}"))?;
+            if context.cluster.plan.has_filters() {
+                let mut scan = Scan::of_even_numbers();
+                self.scan(region, &mut scan, Some(&end), DELETE_RETENTION).await?;
+                let even = native.iter().copied().filter(|number| number.is_multiple_of(2)).collect();
+                require_same(
+                    &even,
+                    &BTreeSet::from_iter(scan.numbers),
+                    &format!("that match and that a filter delivers in {region}"),
+                )
+                .map_err(|violation| FiltersAreExact.violated(violation.detail))?;
+                context.count("compaction: filtered reader checked");
+            }
         }
         if added_region.is_some() {
             context.count("compaction: added region checked");

@@ -1,6 +1,7 @@
 //! Keyed events. Live readers follow a stream through the faults, and sometimes resume in another region. Afterwards,
 //! every region is read from the start, and latest by key.
 
+pub mod filtered;
 pub mod history;
 mod homes;
 mod lease;
@@ -17,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::history::{History, ReadEvent, Reading};
 use super::at_risk::check_isolated_regions;
+use super::content::{Content, FILTER};
 use super::writer::{POLL_INTERVAL, Position, Writer};
 use crate::context::Context;
 use crate::plan::StreamKind;
@@ -31,11 +33,12 @@ const SLOW_READER_CREDIT_BYTES: u64 = 256;
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let writer = &Writer::create(context, "events").await?;
+    writer.use_for_filters(Content::MIXED);
     context.ready().await;
     let has_home = context.kind() != StreamKind::Regional;
     let roaming_count = if has_home && context.regions().len() > 1 { ROAMING_READER_COUNT } else { 0 };
     let mut live: Vec<_> = (0..LIVE_READER_COUNT + roaming_count)
-        .map(|index| Reading::new(format!("live reader {index}")))
+        .map(|index| Reading::new(format!("live reader {index}")).filtered_if(has_filter(context, index)))
         .collect();
     let end = OnceCell::<Cursor>::new();
     let mut replays: Vec<(Reading, Option<Reading>)> = Vec::new();
@@ -61,6 +64,7 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let (progress, terms, ()) = futures::future::join3(work, terms, risk).await;
     let history = History { live, replays, deletable_before: None };
     let mut violations = history.check(&writer.sent());
+    filtered::check(writer, &history);
     if has_home {
         match Box::pin(homes::check(writer, &history)).await {
             Ok(()) => violations.extend(Box::pin(lease::check(writer, &terms)).await),
@@ -68,6 +72,11 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         }
     }
     Ok(writer.finish(progress.err().into_iter().chain(violations)))
+}
+
+/// Whether the live reader with this index has a filter.
+pub fn has_filter(context: &Context, index: usize) -> bool {
+    context.cluster.plan.has_filters() && index != LIVE_READER_COUNT - 1
 }
 
 /// Runs live readers, which start in different regions. Those after the first [`LIVE_READER_COUNT`] roam.
@@ -170,6 +179,9 @@ async fn subscribe(
     }
     if reading.is_latest_by_key {
         consumer = consumer.latest_by_key();
+    }
+    if let Some(failures) = &reading.filter_failures {
+        consumer = consumer.filter(FILTER).on_filter_failure(failures.recorder());
     }
     while !should_stop(reading) {
         let item = timeout(POLL_INTERVAL, consumer.next()).await.ok().transpose()?;

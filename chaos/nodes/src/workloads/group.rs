@@ -20,7 +20,7 @@ use crate::violation::{Invariant, Violation};
 const SESSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
-    let group = Deployment::create(context, "group", "").await?;
+    let group = Deployment::create(context, "group", "", "").await?;
     context.ready().await;
     let assignments = RefCell::new(Vec::new());
     let members = Box::pin(group.run(async |instance: Instance| {
@@ -45,6 +45,7 @@ async fn run_member(group: &Deployment<'_>, instance: Instance) -> Result<(), Gr
     let (writer, region, joined_at) = (&group.writer, instance.region, Instant::now());
     let scope = if group.is_global { GroupScope::Global } else { GroupScope::Region };
     let options = GroupOptions::default().session_timeout(SESSION_TIMEOUT).manual_commit();
+    let options = options.on_filter_failure(group.history.borrow().filter_failures.recorder());
     let options = if writer.context.cluster.plan.survives { options } else { options.scope(scope) };
     let mut member =
         Box::pin(writer.clients[region].group_consumer(&writer.stream, &group.name, options)).await?;

@@ -4,12 +4,16 @@ mod at_risk;
 mod backup;
 mod bank;
 mod compaction;
+mod content;
 mod conversion;
+mod deletion;
 pub mod disks;
 mod dry_runs;
 mod error_texts;
 mod events;
+mod filter_failures;
 mod group;
+mod idempotency;
 mod lag;
 mod queue;
 mod regions;
@@ -37,6 +41,7 @@ pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>
         Workload::Compaction => Box::pin(compaction::run(context)).await,
         Workload::Conversion => Box::pin(conversion::run(context)).await,
         Workload::Restriction => Box::pin(restriction::run(context)).await,
+        Workload::Idempotency => Box::pin(idempotency::run(context)).await,
         Workload::DryRuns => Box::pin(dry_runs::run(context)).await,
         Workload::ErrorTexts => {
             Box::pin(at_risk::with_sole_copy_check(context, Box::pin(error_texts::run(context)))).await

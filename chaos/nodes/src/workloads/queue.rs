@@ -2,24 +2,31 @@
 //! always fail.
 
 mod leases;
+mod schedule;
 mod worker;
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 
-use futures::future::join;
+use futures::future::{join, select};
 use meridian_sdk::types::Cursor;
 use meridian_sdk::{ConsumerOptions, Item, StartFrom};
 use tokio::time::{sleep, timeout};
 
+use self::schedule::Schedule;
+use super::content::Verdict;
+use super::deletion;
 use super::events::cursor_at_cut;
 use super::group::deployment::{Deployment, Instance};
-use super::writer::{POLL_INTERVAL, Position};
+use super::retention::Trims;
+use super::writer::{POLL_INTERVAL, Position, SentEvent};
 use crate::context::Context;
 use crate::violation::{Invariant, Violation};
 
 const MAX_ATTEMPTS: u32 = 4;
 const SOURCE_HEADERS: [&str; 2] = ["meridian-dead-lane", "meridian-dead-offset"];
+/// Marks a dead letter without content, because its job was deleted.
+const LEFT_OUT_HEADER: &str = "meridian-dead-left-out";
 
 struct DeadLetter {
     number: usize,
@@ -45,7 +52,14 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         "--lease 2s --max-attempts {MAX_ATTEMPTS} --retry-backoff 200ms --dead-letter-stream {dead_stream} \
          --ordered-by-key={is_ordered}"
     );
-    let queue = Deployment::create(context, "queue", &options).await?;
+    let has_delivery_times = context.cluster.plan.has_delivery_times();
+    let stream_flags = if has_delivery_times { deletion::stream_flags(context) } else { "" };
+    let queue = Deployment::create(context, "queue", stream_flags, &options).await?;
+    let mut schedule = None;
+    if has_delivery_times {
+        let trims = Trims::new(&queue.writer.end_of(&queue.writer.stream).await);
+        schedule = Some((Schedule::new(&queue, is_ordered), trims));
+    }
     if queue.is_global && context.cluster.plan.majority_lease {
         let args = format!("queue update {} {} --majority-lease", queue.writer.stream, queue.name);
         context.command(home, &args).await?;
@@ -55,17 +69,23 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let (end, mut letters) = (OnceCell::new(), Vec::new());
     let leases = RefCell::new(Vec::new());
     let workers = async {
-        Box::pin(queue.run(async |instance: Instance| {
+        let run = Box::pin(queue.run(async |instance: Instance| {
             if let Err(error) = Box::pin(worker::run(&queue, instance, &leases)).await {
                 queue.writer.trace("worker failed", format_args!("in {}: {error}", instance.region));
             }
-        }))
-        .await;
+        }));
+        match &mut schedule {
+            Some((schedule, trims)) => _ = select(run, Box::pin(schedule.run(trims))).await,
+            None => run.await,
+        }
         let cursor = queue.writer.end_of(&dead_stream).await;
         end.set(cursor).expect("the end is set once");
     };
     let work = Box::pin(join(workers, read_dead_letters(&queue, &dead_stream, &end, &mut letters)));
-    let progress = context.within_bound("the work queue", work).await.map(drop);
+    let mut progress = context.within_bound("the work queue", work).await.map(drop);
+    if let (true, Some((schedule, trims))) = (progress.is_ok(), &schedule) {
+        progress = Box::pin(schedule.check_distant_jobs(trims)).await;
+    }
     let (mut leases, sent, may_repeat) = (leases.take(), queue.writer.sent(), queue.may_repeat_work());
     if may_repeat {
         leases.clear();
@@ -94,10 +114,23 @@ async fn read_dead_letters(
     while !consumer.cursor().zip(end.get()).is_some_and(|(cursor, end)| cursor.has_reached(end)) {
         match timeout(POLL_INTERVAL, Box::pin(consumer.next())).await {
             Ok(Ok(Item::Event(event))) => {
+                let is_empty = event.headers.iter().any(|header| header.key == LEFT_OUT_HEADER);
+                if is_empty && writer.context.cluster.plan.deletion().is_some() {
+                    writer.count("dead letter of a deleted job read");
+                    continue;
+                }
                 let Some(number) = writer.identify(event.key.as_deref(), event.value.as_deref()) else {
                     continue;
                 };
                 writer.trace("dead letter read", format_args!("event {number} in lane {}", event.lane));
+                match writer.sent()[number].content.verdict() {
+                    Verdict::Match => {}
+                    Verdict::Failure => writer.count("filter failure dead-lettered"),
+                    Verdict::NoMatch => writer.report(
+                        Invariant::FiltersAreExact
+                            .violated(format!("event {number} does not match, but has a dead letter")),
+                    ),
+                }
                 let headers =
                     event.headers.into_iter().filter(|header| SOURCE_HEADERS.contains(&header.key.as_str()));
                 let source = headers.filter_map(|header| header.value).flatten().collect();
@@ -107,7 +140,12 @@ async fn read_dead_letters(
             }
             Ok(Err(error)) => {
                 if let Some(cut) = cursor_at_cut(writer.context, &error) {
-                    rewind_dead_letters(letters, &mut queue.history.borrow_mut().handled, &cut);
+                    rewind_dead_letters(
+                        letters,
+                        &mut queue.history.borrow_mut().handled,
+                        &writer.sent(),
+                        &cut,
+                    );
                     let options =
                         ConsumerOptions { from: StartFrom::Cursor(cut), ..ConsumerOptions::default() };
                     consumer = client.consumer(stream, options).expect("the name is valid");
@@ -121,10 +159,17 @@ async fn read_dead_letters(
 }
 
 /// Forgets the dead letters past a cut, which must arrive again as late events.
-fn rewind_dead_letters(letters: &mut Vec<DeadLetter>, handled: &mut BTreeSet<usize>, cut: &Cursor) {
+fn rewind_dead_letters(
+    letters: &mut Vec<DeadLetter>,
+    handled: &mut BTreeSet<usize>,
+    sent: &[SentEvent],
+    cut: &Cursor,
+) {
     letters.retain(|letter| letter.position.is_before(cut));
     // A worker may have finished any other job.
-    handled.retain(|&number| !always_fails(number) || letters.iter().any(|letter| letter.number == number));
+    let must_fail =
+        |number: usize| always_fails(number) || sent[number].content.verdict() == Verdict::Failure;
+    handled.retain(|&number| !must_fail(number) || letters.iter().any(|letter| letter.number == number));
 }
 
 /// Describes a dead letter that is missing or duplicated. `skipped` lists the jobs that are neither finished nor dead.
@@ -154,7 +199,7 @@ mod tests {
         let Position { lane, offset } = Position::at(1);
         let mut cut = Cursor::start(lane.stream);
         cut.set(lane.origin, lane.partition, offset);
-        rewind_dead_letters(&mut letters, &mut handled, &cut);
+        rewind_dead_letters(&mut letters, &mut handled, &[0; 6].map(SentEvent::acknowledged), &cut);
         assert_eq!((letters.len(), handled), (1, BTreeSet::from([1, 2])));
     }
 

@@ -10,38 +10,47 @@ use futures::future::{join, join_all, join3};
 use meridian_sdk::types::Cursor;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::content::Content;
 use super::events::history::{History, ReadEvent, Reading};
-use super::events::{EVENTS_PER_SECOND, LIVE_READER_COUNT, follow_all, read_to};
+use super::events::{EVENTS_PER_SECOND, LIVE_READER_COUNT, filtered, follow_all, has_filter, read_to};
 use super::writer::{Writer, acknowledged_events};
 use crate::context::Context;
 use crate::violation::{Invariant, Violation};
 
 /// The shortest retention that the server accepts.
-const MAX_AGE: Duration = Duration::from_secs(60);
+pub const MAX_AGE: Duration = Duration::from_secs(60);
 /// Three retention checks. The manual promises that the first one deletes an expired event.
-const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
+pub const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const REREAD_INTERVAL: Duration = Duration::from_secs(3);
 
-struct Trims {
+pub struct Trims {
     /// Includes the trims that failed, because one of the client's attempts may have taken effect.
-    requested: Cursor,
+    pub requested: Cursor,
     confirmed: Cursor,
+}
+
+impl Trims {
+    pub fn new(start: &Cursor) -> Self {
+        Self { requested: start.clone(), confirmed: start.clone() }
+    }
 }
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let writer = &Writer::create(context, "retention").await?;
     let start = &writer.end_of(&writer.stream).await;
     Box::pin(groups::create_old_group(writer)).await?;
+    writer.use_for_filters(Content::MIXED);
     context.ready().await;
     let started_at = Instant::now();
     // Waiting for expiry makes a run several times longer. A run with clock jumps does not wait.
     let limits_age = rand::random_bool(if context.has_clock_jumps() { 0.5 } else { 0.2 });
-    let mut trims = Trims { requested: start.clone(), confirmed: start.clone() };
+    let mut trims = Trims::new(start);
     let mut live: Vec<_> = (0..LIVE_READER_COUNT)
         .map(|index| Reading {
             is_slow: index > 0,
             ..Reading::from_cursor(format!("live reader {index}"), start)
+                .filtered_if(has_filter(context, index))
         })
         .collect();
     let end = OnceCell::<Cursor>::new();
@@ -84,11 +93,13 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let deletable_before = if may_have_expired { end.into_inner() } else { Some(trims.requested) };
     let replays = replays.into_iter().flatten().map(|reading| (reading, None)).collect();
     live.extend(members);
-    let violations = History { live, replays, deletable_before }.check(&writer.sent());
+    let history = History { live, replays, deletable_before };
+    filtered::check(writer, &history);
+    let violations = history.check(&writer.sent());
     Ok(writer.finish(violations.into_iter().chain(progress.err())))
 }
 
-async fn trim_during_faults(writer: &Writer<'_>, trims: &mut Trims) {
+pub async fn trim_during_faults(writer: &Writer<'_>, trims: &mut Trims) {
     loop {
         sleep(Duration::from_millis(rand::random_range(500..5000))).await;
         // A trim after the faults would repair a node that has missed an earlier one.

@@ -1,17 +1,18 @@
 //! Publishes keyed, numbered events to one stream from every region, and records the outcome of each. Also holds the
 //! clients and violations of the workload that reads the stream.
 
-use std::cell::{Ref, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use meridian_sdk::types::{Cursor, Lane, Offset, Partition};
-use meridian_sdk::{Ack, Client, Event, Publisher, PublisherOptions, Stored};
+use meridian_sdk::types::{Clock as _, Cursor, Lane, Offset, Partition, SystemClock, Timestamp};
+use meridian_sdk::{Ack, Client, Event, Publisher, PublisherOptions, SdkError, Stored, v1};
 use tokio::time::{Instant, sleep};
 
+use super::content::Content;
 use crate::context::Context;
 use crate::violation::{Invariant, Violation};
 
@@ -51,6 +52,10 @@ impl Display for Position {
 #[derive(Clone, Default)]
 pub struct SentEvent {
     pub key: String,
+    pub content: Content,
+    pub deliver_at: Option<Timestamp>,
+    /// Whether the delivery time is after the end of the run.
+    pub is_distant: bool,
     pub sent_at: Option<Instant>,
     pub acknowledged_at: Option<Position>,
     /// The regions that the acknowledgement lists.
@@ -83,6 +88,12 @@ pub struct Writer<'a> {
     publishers: BTreeMap<&'static str, Publisher>,
     /// Has a random part, which exposes events of another tenant's stream with the same name.
     pub value_prefix: String,
+    /// Each event has one of these, at random.
+    contents: Cell<&'static [Content]>,
+    /// If this is not 0, half of the events have a delivery time, up to this far ahead. A few are in the past.
+    pub max_delay_ms: Cell<u64>,
+    /// Whether each event's number is appended to its key.
+    pub has_unique_keys: Cell<bool>,
     sent: RefCell<Vec<SentEvent>>,
     violations: RefCell<BTreeMap<Invariant, Violation>>,
 }
@@ -90,7 +101,16 @@ pub struct Writer<'a> {
 impl<'a> Writer<'a> {
     /// Creates a stream that may grow, and a publisher in each region.
     pub async fn create(context: &'a Context, workload: &'static str) -> Result<Self, Violation> {
-        Self::create_in(context, workload, None, "").await
+        Self::create_with(context, workload, "").await
+    }
+
+    /// Like [`Self::create`], with options for `meridian stream create`.
+    pub async fn create_with(
+        context: &'a Context,
+        workload: &'static str,
+        flags: &str,
+    ) -> Result<Self, Violation> {
+        Self::create_and_connect(context, workload, None, flags).await
     }
 
     /// Like [`Self::create`], but can restrict the stream to a comma-separated list of regions. Only then do
@@ -102,7 +122,16 @@ impl<'a> Writer<'a> {
         restriction_flags: &str,
     ) -> Result<Self, Violation> {
         let flags = regions.map(|list| format!("--regions {list} {restriction_flags}")).unwrap_or_default();
-        let stream = context.create_stream_with(workload, rand::random_range(1..=3), &flags).await?;
+        Self::create_and_connect(context, workload, regions, &flags).await
+    }
+
+    async fn create_and_connect(
+        context: &'a Context,
+        workload: &'static str,
+        regions: Option<&str>,
+        flags: &str,
+    ) -> Result<Self, Violation> {
+        let stream = context.create_stream_with(workload, rand::random_range(1..=3), flags).await?;
         context.allow_growth(&stream);
         let (mut clients, mut publishers) = (BTreeMap::new(), BTreeMap::new());
         for &region in context
@@ -125,9 +154,19 @@ impl<'a> Writer<'a> {
             workload,
             publishers,
             value_prefix: format!("{:08x}:", rand::random::<u32>()),
+            contents: Cell::new(&[Content::Plain]),
+            max_delay_ms: Cell::default(),
+            has_unique_keys: Cell::default(),
             sent: RefCell::default(),
             violations: RefCell::default(),
         })
+    }
+
+    /// Sets the contents of the following events, if the plan has filters.
+    pub fn use_for_filters(&self, contents: &'static [Content]) {
+        if self.context.cluster.plan.has_filters() {
+            self.contents.set(contents);
+        }
     }
 
     /// Publishes at about the given total rate. Returns when the faults have ended and no event is in flight.
@@ -135,7 +174,11 @@ impl<'a> Writer<'a> {
         let max_delay_ms = (2000 * self.publishers.len() / events_per_second) as u64;
         join_all(self.context.regions().iter().map(|&region| {
             let keys = futures::stream::unfold(0_u32, move |count| async move {
-                sleep(Duration::from_millis(rand::random_range(1..max_delay_ms))).await;
+                // Bursts put different kinds of event into one batch.
+                let is_mixed = self.contents.get().len() > 1 || self.max_delay_ms.get() > 0;
+                if !(is_mixed && rand::random_bool(0.4)) {
+                    sleep(Duration::from_millis(rand::random_range(1..max_delay_ms))).await;
+                }
                 // Keys fall out of use, so that later events do not repair a table that a fault has made stale.
                 let key = format!("{region}-{}", count / 4 + rand::random_range(0..2_u32));
                 (!self.context.is_healed()).then_some((key, count + 1))
@@ -177,16 +220,44 @@ impl<'a> Writer<'a> {
         self.publish_with(&self.publishers[region], key, partition).await.is_some()
     }
 
-    /// Only the client retries, so no number may be stored twice.
     pub async fn publish_with(
         &self,
         publisher: &Publisher,
         key: String,
         partition: Option<Partition>,
     ) -> Option<Ack> {
+        let key = if self.has_unique_keys.get() { format!("{key}-{}", self.sent().len()) } else { key };
+        let content = match self.contents.get() {
+            [only] => *only,
+            contents => contents[rand::random_range(0..contents.len())],
+        };
+        let max_delay_ms = self.max_delay_ms.get();
+        let deliver_at = (max_delay_ms > 0 && rand::random_bool(0.5)).then(|| {
+            Timestamp(SystemClock.now().0 + max_delay_ms - rand::random_range(0..max_delay_ms * 11 / 10))
+        });
+        self.send(publisher, SentEvent { key, content, deliver_at, ..SentEvent::default() }, partition).await
+    }
+
+    /// Returns the event's number and position, if it was acknowledged.
+    pub async fn publish_event(&self, region: &str, event: SentEvent) -> Option<(usize, Position)> {
         let number = self.sent().len();
-        let event = Event::new(format!("{}{number}", self.value_prefix)).with_key(key.clone());
-        let detail = format!("event {number} with key {key}");
+        let ack = self.send(&self.publishers[region], event, None).await?;
+        Some((number, Position { lane: ack.lane, offset: ack.offset }))
+    }
+
+    /// Only the client retries, so no number may be stored twice.
+    async fn send(
+        &self,
+        publisher: &Publisher,
+        sent: SentEvent,
+        partition: Option<Partition>,
+    ) -> Option<Ack> {
+        let number = self.sent().len();
+        let event = self.encode(number, &sent);
+        let mut detail = format!("event {number} with key {}", sent.key);
+        if sent.content != Content::Plain || sent.deliver_at.is_some() {
+            detail = format!("{detail} ({:?}, due at {:?})", sent.content, sent.deliver_at);
+        }
         // Unlike `send`, this cannot yield, so events are queued in the order of their numbers.
         let mut delivery = match publisher.try_send(Event { partition, ..event }) {
             Ok(delivery) => delivery,
@@ -196,12 +267,12 @@ impl<'a> Writer<'a> {
             }
         };
         let sent_at = Instant::now();
-        self.sent.borrow_mut().push(SentEvent { key, sent_at: Some(sent_at), ..SentEvent::default() });
+        self.sent.borrow_mut().push(SentEvent { sent_at: Some(sent_at), ..sent });
         let result = (&mut delivery).await;
         match &result {
             Ok(ack) => {
                 let position = Position { lane: ack.lane, offset: ack.offset };
-                self.sent.borrow_mut()[number].acknowledged_at = Some(position);
+                self.record_acknowledgement(number, position);
                 self.sent.borrow_mut()[number].durable_in = ack.regions.to_vec();
                 if delivery.missing_regions() > 0 && self.context.cluster.has_survived_since(sent_at) {
                     let detail = format!("{detail} was acknowledged with missing regions");
@@ -223,11 +294,24 @@ impl<'a> Writer<'a> {
         result.ok()
     }
 
-    /// Numbers an event that a Kafka producer is about to send.
+    pub fn record_acknowledgement(&self, number: usize, position: Position) {
+        self.sent.borrow_mut()[number].acknowledged_at = Some(position);
+    }
+
+    /// Numbers an event that another client is about to send.
     pub fn register(&self, key: String) -> (usize, Event) {
         let number = self.sent().len();
-        self.sent.borrow_mut().push(SentEvent { key: key.clone(), ..SentEvent::default() });
-        (number, Event::new(format!("{}{number}", self.value_prefix)).with_key(key))
+        self.sent.borrow_mut().push(SentEvent { key, ..SentEvent::default() });
+        (number, self.event(number))
+    }
+
+    pub fn event(&self, number: usize) -> Event {
+        self.encode(number, &self.sent()[number])
+    }
+
+    fn encode(&self, number: usize, sent: &SentEvent) -> Event {
+        let event = sent.content.event(&format!("{}{number}", self.value_prefix)).with_key(sent.key.clone());
+        sent.deliver_at.into_iter().fold(event, Event::deliver_at)
     }
 
     pub fn sent(&self) -> Ref<'_, Vec<SentEvent>> {
@@ -237,9 +321,12 @@ impl<'a> Writer<'a> {
     /// Returns the number of a received event, or reports that no such event was sent.
     pub fn identify(&self, key: Option<&[u8]>, value: Option<&[u8]>) -> Option<usize> {
         let [key, value] = [key, value].map(|bytes| String::from_utf8_lossy(bytes.unwrap_or_default()));
-        let number =
-            value.strip_prefix(self.value_prefix.as_str()).and_then(|text| text.parse::<usize>().ok());
-        let number = number.filter(|&number| self.sent().get(number).is_some_and(|event| event.key == key));
+        let digits =
+            value.split_once(self.value_prefix.as_str()).and_then(|(_, rest)| rest.split('"').next());
+        let number = digits.and_then(|text| text.parse::<usize>().ok()).filter(|&number| {
+            let id = format!("{}{number}", self.value_prefix);
+            self.sent().get(number).is_some_and(|event| event.key == key && event.content.value(&id) == value)
+        });
         if number.is_none() {
             let detail = format!("received key {key:?} with value {value:?}, which was never published");
             self.report(Invariant::EventsAreGenuine.violated(detail));
@@ -272,6 +359,16 @@ impl<'a> Writer<'a> {
     pub fn live_clients(&self) -> Vec<&Client> {
         let live = self.clients.iter().filter(|(region, _)| !self.context.cluster.is_lost(region));
         live.map(|(_, client)| client).collect()
+    }
+
+    pub fn random_endpoint(&self, region: &str) -> String {
+        let endpoints: Vec<_> = self.clients[region].endpoints().split(", ").collect();
+        endpoints[rand::random_range(0..endpoints.len())].to_owned()
+    }
+
+    pub async fn stream_ref(&self, region: &str) -> Result<v1::StreamRef, SdkError> {
+        let tenant = self.clients[region].tenant().await?.into();
+        Ok(v1::StreamRef { tenant, stream: self.stream.clone() })
     }
 
     /// Returns the furthest end that any region reports for each lane of a stream.

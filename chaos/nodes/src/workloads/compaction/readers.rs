@@ -25,6 +25,14 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Scan {
     pub numbers: Vec<usize>,
     cursor: Option<Cursor>,
+    has_filter: bool,
+}
+
+impl Scan {
+    /// Returns a reader whose filter matches the even numbers.
+    pub fn of_even_numbers() -> Self {
+        Self { has_filter: true, ..Self::default() }
+    }
 }
 
 impl Table<'_> {
@@ -58,6 +66,9 @@ impl Table<'_> {
         let from = scan.cursor.clone().map_or(StartFrom::Start, StartFrom::Cursor);
         let options = ConsumerOptions { from, ..ConsumerOptions::default() };
         let mut consumer = self.context.client(region).consumer(&self.stream, options)?;
+        if scan.has_filter {
+            consumer = consumer.filter(format!("int(headers.{NUMBER_HEADER}) % 2 == 0"));
+        }
         while !scan.cursor.as_ref().zip(end).is_some_and(|(cursor, end)| cursor.has_reached(end)) {
             let item = timeout(POLL_INTERVAL, consumer.next()).await.ok().transpose()?;
             if let Some(cursor) = consumer.cursor() {

@@ -6,6 +6,8 @@ use std::ops::Range;
 use meridian_sdk::types::{Cursor, Hlc, Lane, Offset, Timestamp};
 
 use crate::violation::{Invariant, Violation};
+use crate::workloads::content::Verdict;
+use crate::workloads::filter_failures::FilterFailures;
 use crate::workloads::writer::{Position, SentEvent, acknowledged_events};
 
 #[derive(Clone, Copy)]
@@ -37,6 +39,8 @@ pub struct Reading {
     /// Whether the reader receives events that were published after a restore, or by a merge. They can start a later era.
     pub may_skip_ahead: bool,
     pub is_latest_by_key: bool,
+    /// Set if the reader has a filter.
+    pub filter_failures: Option<FilterFailures>,
     /// Whether the reader falls behind during the faults.
     pub is_slow: bool,
     /// A reader without an initial cursor starts at the oldest retained event, and needs no gap for older ones.
@@ -62,6 +66,10 @@ impl Reading {
         Self { cursor: Some(cursor.clone()), has_initial_cursor: true, ..Self::new(name) }
     }
 
+    pub fn filtered_if(self, has_filter: bool) -> Self {
+        Self { filter_failures: has_filter.then(FilterFailures::default), ..self }
+    }
+
     pub fn numbers(&self) -> BTreeSet<usize> {
         self.events.iter().map(|event| event.number).collect()
     }
@@ -80,7 +88,11 @@ impl Reading {
         reordered.map_or(Ok(()), |detail| Err(Invariant::ReadersAgree.violated(detail)))
     }
 
-    fn has_passed(&self, position: Position) -> bool {
+    pub fn has_gap_at(&self, position: Position) -> bool {
+        self.gaps.iter().any(|(lane, gap)| *lane == position.lane && gap.contains(&position.offset))
+    }
+
+    pub fn has_passed(&self, position: Position) -> bool {
         self.cursor.as_ref().is_some_and(|cursor| position.is_before(cursor))
     }
 
@@ -99,6 +111,9 @@ impl Reading {
                     .any(|event| event.number == number && event.position.lane.origin != at.lane.origin)
         };
         acknowledged_events(sent)
+            .filter(|&(number, _)| {
+                self.filter_failures.is_none() || sent[number].content.verdict() == Verdict::Match
+            })
             .filter(|&(number, at)| !received.contains(&(number, at)) && !is_deletable(at))
             .filter(|&(number, at)| !has_copy_from_other_home(number, at))
             .collect()
@@ -120,11 +135,9 @@ impl Reading {
     }
 
     fn find_silent_skip(&self, sent: &[SentEvent], deletable_before: Option<&Cursor>) -> Option<String> {
-        let is_in_gap =
-            |at: Position| self.gaps.iter().any(|(lane, gap)| *lane == at.lane && gap.contains(&at.offset));
         let mut missing =
             self.missing_events(sent, deletable_before.filter(|_| !self.has_initial_cursor)).into_iter();
-        let (number, position) = missing.find(|&(_, at)| self.has_passed(at) && !is_in_gap(at))?;
+        let (number, position) = missing.find(|&(_, at)| self.has_passed(at) && !self.has_gap_at(at))?;
         Some(format!("{} skipped event {number} at {position}, and received no gap", self.name))
     }
 

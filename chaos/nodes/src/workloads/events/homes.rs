@@ -64,7 +64,7 @@ fn settled_status(statuses: &[Option<HomeStatus>]) -> Option<&HomeStatus> {
 
 /// An event's stream offset is the number of events before it in its partition, plus any holes.
 fn find_wrong_stream_offset(reading: &Reading) -> Option<String> {
-    if !reading.gaps.is_empty() {
+    if !reading.gaps.is_empty() || reading.filter_failures.is_some() {
         return None;
     }
     let mut counts = BTreeMap::new();

@@ -5,13 +5,14 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use meridian_sdk::{SdkError, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::history::{Delivery, History};
 use crate::context::Context;
+use crate::plan::StreamKind;
 use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
+use crate::workloads::content::{Content, FILTER, Verdict};
 use crate::workloads::lag::{ExpectedLag, wait_for_lag};
 use crate::workloads::writer::{POLL_INTERVAL, Position, Writer};
 
@@ -19,6 +20,8 @@ const EVENTS_PER_SECOND: usize = 3;
 /// An instance that takes longer than this to stop is killed.
 const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limits the delivery times of the jobs that are published after the faults.
+const MAX_DRAIN_DELAY_MS: u64 = 2000;
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One member or worker, from its start until it stops.
@@ -45,9 +48,15 @@ pub struct Deployment<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    /// Creates a stream, and runs `meridian KIND create` with `options`. `kind` is "group" or "queue".
-    pub async fn create(context: &'a Context, kind: &'static str, options: &str) -> Result<Self, Violation> {
-        let writer = Writer::create(context, kind).await?;
+    /// Creates a stream with `stream_flags`, and runs `meridian KIND create` with `options`. `kind` is "group" or "queue".
+    pub async fn create(
+        context: &'a Context,
+        kind: &'static str,
+        stream_flags: &str,
+        options: &str,
+    ) -> Result<Self, Violation> {
+        let writer = Writer::create_with(context, kind, stream_flags).await?;
+        writer.use_for_filters(Content::MIXED);
         let (name, plan) = (context.name("consumers"), &context.cluster.plan);
         let is_global = rand::random_bool(0.8)
             || (plan.survives && !plan.survives_throughout())
@@ -57,7 +66,8 @@ impl<'a> Deployment<'a> {
             (false, true) => ("unset", "", context.random_region()),
             (false, false) => ("region", "--scope region", context.random_region()),
         };
-        let args = format!("{kind} create {} {name} {flag} {options}", writer.stream);
+        let filter = if plan.has_filters() { format!("--filter {FILTER}") } else { String::new() };
+        let args = format!("{kind} create {} {name} {flag} {options} {filter}", writer.stream);
         context.command(first_region, args.trim_end()).await?;
         writer.trace(&format!("created with scope {scope}"), first_region);
         // In a region that does not know a global queue yet, a worker would create a regional one.
@@ -84,14 +94,20 @@ impl<'a> Deployment<'a> {
             _ = join_all(instances) => unreachable!("the last instances never stop"),
             () = self.drain() => {}
         }
+        self.writer.use_for_filters(&[Content::LargeRefund]);
         self.writer.publish_markers().await;
         self.check_lag(ExpectedLag::Positive).await;
     }
 
-    async fn check_lag(&self, expected: ExpectedLag) {
-        let (writer, context) = (&self.writer, self.writer.context);
+    /// Returns a region that can describe the group or queue.
+    pub fn reporting_region(&self) -> &'static str {
+        let context = self.writer.context;
         let is_regional = !self.is_global && !context.cluster.plan.survives;
-        let region = if is_regional { self.first_region } else { context.random_region() };
+        if is_regional { self.first_region } else { context.random_region() }
+    }
+
+    async fn check_lag(&self, expected: ExpectedLag) {
+        let (writer, context, region) = (&self.writer, self.writer.context, self.reporting_region());
         match Box::pin(wait_for_lag(context, region, &writer.stream, &self.name, expected)).await {
             Ok(()) => writer.trace("lag checked", format_args!("{expected:?} in {region}")),
             Err(violation) => writer.report(violation),
@@ -160,13 +176,23 @@ impl<'a> Deployment<'a> {
 
     /// Waits until all events are handled, and the server has confirmed new work.
     async fn drain(&self) {
-        let started_at = Instant::now();
+        let (started_at, context) = (Instant::now(), self.writer.context);
         self.history.borrow_mut().has_started_draining = true;
+        self.history.borrow_mut().may_have_hidden_retries =
+            context.kind() == StreamKind::Home && context.may_have_forced_failover();
+        self.writer.max_delay_ms.update(|delay_ms| delay_ms.min(MAX_DRAIN_DELAY_MS));
         while !self.history.borrow().has_confirmation_since(started_at) {
             self.writer.publish_markers().await;
             while !self.history.borrow().unhandled_events(&self.writer.sent()).is_empty() {
                 sleep(POLL_INTERVAL).await;
             }
+        }
+        self.writer.max_delay_ms.set(0);
+        if context.cluster.plan.has_filters() {
+            // No instance receives these last events, but the positions must pass them.
+            self.writer.use_for_filters(&[Content::Sale]);
+            self.writer.publish_markers().await;
+            self.writer.count("lag checked after events that do not match");
         }
         // The instances are still running, so they also finish late and unacknowledged events.
         self.check_lag(ExpectedLag::Zero).await;
@@ -181,6 +207,12 @@ impl<'a> Deployment<'a> {
     ) {
         self.writer.trace("event delivered", format_args!("event {number} at {position} in {region}"));
         self.writer.record_read(number, position);
+        let content = self.writer.sent()[number].content;
+        if content.verdict() != Verdict::Match {
+            let detail =
+                format!("event {number} at {position} was delivered in {region}, but is {content:?}");
+            self.writer.report(Invariant::FiltersAreExact.violated(detail));
+        }
         let is_repeat = self.history.borrow().confirmations.contains_key(&position);
         let may_repeat = is_repeat && self.may_repeat_work();
         self.history.borrow_mut().deliveries.push(Delivery {
@@ -197,16 +229,6 @@ impl<'a> Deployment<'a> {
         self.history.borrow_mut().confirmations.entry(position).or_insert((Instant::now(), region));
     }
 
-    pub fn random_endpoint(&self, region: &str) -> String {
-        let endpoints: Vec<_> = self.writer.clients[region].endpoints().split(", ").collect();
-        endpoints[rand::random_range(0..endpoints.len())].to_owned()
-    }
-
-    pub async fn stream_ref(&self, region: &str) -> Result<v1::StreamRef, SdkError> {
-        let tenant = self.writer.clients[region].tenant().await?.into();
-        Ok(v1::StreamRef { tenant, stream: self.writer.stream.clone() })
-    }
-
     pub fn authorise<T>(&self, message: T) -> tonic::Request<T> {
         self.writer.context.authorise(message)
     }
@@ -220,6 +242,9 @@ impl<'a> Deployment<'a> {
         let violations = self.history.borrow().check(&self.writer.sent());
         if violations.iter().any(|violation| violation.invariant == Invariant::LossesAreReported) {
             self.writer.context.observe(Circumstance::EventSkipped);
+        }
+        if !self.history.borrow().filter_failures.is_empty() {
+            self.writer.count("filter failure reported");
         }
         self.writer.finish(violations.into_iter().chain(progress.err()))
     }

@@ -31,13 +31,14 @@ pub async fn run_member(
     assignments: &RefCell<Vec<Assignment>>,
 ) -> Result<(), Box<dyn Error>> {
     let mut service =
-        timeout(CALL_TIMEOUT, GroupServiceClient::connect(group.random_endpoint(region))).await??;
+        timeout(CALL_TIMEOUT, GroupServiceClient::connect(group.writer.random_endpoint(region))).await??;
     let mut heartbeat = v1::HeartbeatRequest {
-        stream: Some(group.stream_ref(region).await?),
+        stream: Some(group.writer.stream_ref(region).await?),
         group: group.name.clone(),
         member: rand::random::<u64>().to_string(),
         session_timeout_ms: SESSION_TIMEOUT.as_millis() as u64,
         wait_ms: LONG_POLL_MS,
+        applies_filter: true,
         ..v1::HeartbeatRequest::default()
     };
     let (requested_at, mut response) = (Instant::now(), v1::HeartbeatResponse::default());

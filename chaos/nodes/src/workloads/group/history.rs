@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::time::Instant;
 
 use crate::violation::{Invariant, Violation};
+use crate::workloads::content::Verdict;
+use crate::workloads::filter_failures::FilterFailures;
 use crate::workloads::writer::{Position, SentEvent, acknowledged_events};
 
 pub struct Delivery {
@@ -26,6 +28,10 @@ pub struct History {
     pub handled: BTreeSet<usize>,
     /// Whether instances have run since the faults ended. Until then, unhandled events prove nothing.
     pub has_started_draining: bool,
+    /// The events that a group's members were told of instead of receiving them.
+    pub filter_failures: FilterFailures,
+    /// Whether two homes may have stored one batch, of which the group receives only one copy.
+    pub may_have_hidden_retries: bool,
 }
 
 impl History {
@@ -33,8 +39,22 @@ impl History {
         self.confirmations.values().any(|&(confirmed_at, _)| confirmed_at > time)
     }
 
+    /// Omits the events that do not match the filter, or that are due after the run.
     pub fn unhandled_events(&self, sent: &[SentEvent]) -> Vec<(usize, Position)> {
-        acknowledged_events(sent).filter(|(number, _)| !self.handled.contains(number)).collect()
+        let is_reported = |position: Position| {
+            self.filter_failures.contains(position)
+                || (self.may_have_hidden_retries && self.filter_failures.may_contain_retry_of(position, sent))
+        };
+        let is_expected = |event: &SentEvent, position: Position| match event.content.verdict() {
+            Verdict::Match => !event.is_distant,
+            Verdict::NoMatch => false,
+            Verdict::Failure => !is_reported(position),
+        };
+        acknowledged_events(sent)
+            .filter(|&(number, position)| {
+                !self.handled.contains(&number) && is_expected(&sent[number], position)
+            })
+            .collect()
     }
 
     /// Returns the unhandled events that precede a handled event of their lane. The others show only a lack of progress.
@@ -71,7 +91,10 @@ impl History {
     pub fn check(&self, sent: &[SentEvent]) -> Vec<Violation> {
         let skipped = self.skipped_events(sent).first().map(|&(number, position)| {
             let count = self.deliveries.iter().filter(|delivery| delivery.number == number).count();
-            let detail = format!("event {number} at {position} was skipped after {count} deliveries");
+            let SentEvent { content, deliver_at, .. } = &sent[number];
+            let detail = format!(
+                "event {number} at {position} ({content:?}, due at {deliver_at:?}) was skipped after {count} deliveries"
+            );
             Invariant::LossesAreReported.violated(detail)
         });
         let repeated = self.deliveries.iter().find_map(|delivery| {
@@ -85,7 +108,11 @@ impl History {
                 ))
             })
         });
-        skipped.into_iter().chain(repeated).collect()
+        skipped
+            .into_iter()
+            .chain(repeated)
+            .chain(self.filter_failures.find_false_report("the group", sent))
+            .collect()
     }
 }
 
@@ -94,6 +121,22 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::workloads::content::Content;
+
+    #[test]
+    fn waits_for_due_matches_and_unreported_failures() {
+        for (content, is_distant, reported, is_expected) in [
+            (Content::LargeRefund, false, &[0_u64][..], true),
+            (Content::LargeRefund, true, &[], false),
+            (Content::Sale, false, &[], false),
+            (Content::NotJson, false, &[1], true),
+            (Content::NotJson, false, &[0], false),
+        ] {
+            let history = History { filter_failures: FilterFailures::at(reported), ..History::default() };
+            let sent = [SentEvent { content, is_distant, ..SentEvent::acknowledged(0) }];
+            assert_eq!(!history.unhandled_events(&sent).is_empty(), is_expected, "{content:?}");
+        }
+    }
 
     #[test]
     fn only_redeliveries_may_be_out_of_key_order() {

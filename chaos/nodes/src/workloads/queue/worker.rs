@@ -6,13 +6,14 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures::future::join;
-use meridian_sdk::types::{Lane, Offset};
+use meridian_sdk::types::{Clock as _, Lane, Offset, SystemClock};
 use meridian_sdk::v1;
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use meridian_sdk::v1::settlement::Outcome;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::leases::Lease;
+use super::schedule::check_not_early;
 use super::{MAX_ATTEMPTS, always_fails};
 use crate::violation::Invariant;
 use crate::workloads::group::deployment::{CALL_TIMEOUT, Deployment, Instance};
@@ -36,8 +37,8 @@ pub async fn run(
 ) -> Result<(), Box<dyn Error>> {
     let (writer, context, region) = (&queue.writer, queue.writer.context, instance.region);
     let mut service =
-        timeout(CALL_TIMEOUT, QueueServiceClient::connect(queue.random_endpoint(region))).await??;
-    let stream = queue.stream_ref(region).await?;
+        timeout(CALL_TIMEOUT, QueueServiceClient::connect(writer.random_endpoint(region))).await??;
+    let stream = writer.stream_ref(region).await?;
     let receive = v1::ReceiveRequest {
         stream: Some(stream.clone()),
         group: queue.name.clone(),
@@ -59,6 +60,7 @@ pub async fn run(
                 continue;
             };
             check_not_isolated(queue, region, requested_at, "leased");
+            check_delivery_time(queue, number);
             queue.record_delivery(region, number, position, requested_at);
             let (what, outcome) = choose_outcome(number, instance);
             writer.trace(what, format_args!("event {number}, attempt {}", job.tries));
@@ -110,6 +112,17 @@ pub async fn run(
         sleep(POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+fn check_delivery_time(queue: &Deployment<'_>, number: usize) {
+    let (writer, job) = (&queue.writer, &queue.writer.sent()[number]);
+    if job.deliver_at.is_some() {
+        writer.count("job with a delivery time leased");
+    }
+    let clock_lead_ms = writer.context.cluster.max_clock_lead_ms.get();
+    if let Some(violation) = check_not_early(number, job, SystemClock.now(), clock_lead_ms) {
+        writer.report(violation);
+    }
 }
 
 /// Call this when a request that was sent at `sent_at` has just succeeded.

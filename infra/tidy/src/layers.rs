@@ -226,6 +226,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
     LayerRule {
         crate_name: "meridian-gateway",
         allowed_crates: &[
+            "meridian-filter",
             "meridian-schema-store",
             "meridian-oidc",
             "meridian-sequencer",
@@ -310,6 +311,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
         crate_name: "meridian-search",
         allowed_crates: &[
             "meridian-enforcement",
+            "meridian-filter",
             "meridian-gateway",
             "meridian-metadata",
             "meridian-schema",
@@ -659,6 +661,17 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
     },
     LayerRule {
+        crate_name: "meridian-filter",
+        allowed_crates: &[
+            "meridian-batch",
+            "meridian-enforcement",
+            "meridian-schema",
+            "meridian-types",
+            "meridian-wire",
+        ],
+        forbidden_libraries: LIBRARIES_FORBIDDEN_IN_IO_FREE_CRATES,
+    },
+    LayerRule {
         crate_name: "meridian-registry",
         allowed_crates: &[
             "meridian-access",
@@ -676,7 +689,13 @@ pub const LAYER_RULES: &[LayerRule] = &[
     },
     LayerRule {
         crate_name: "meridian-http",
-        allowed_crates: &["meridian-gateway", "meridian-transport", "meridian-types", "meridian-wire"],
+        allowed_crates: &[
+            "meridian-batch",
+            "meridian-gateway",
+            "meridian-transport",
+            "meridian-types",
+            "meridian-wire",
+        ],
         forbidden_libraries: &["rocksdb", "openraft"],
     },
     LayerRule {

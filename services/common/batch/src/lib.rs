@@ -16,6 +16,7 @@ mod codec;
 mod compress;
 mod decode;
 mod decompress;
+mod delivery_time;
 mod error;
 mod event;
 mod foreign;
@@ -38,7 +39,13 @@ mod view;
 pub use buffer_pool::BufferPool;
 pub use builder::BatchBuilder;
 pub use codec::Codec;
-pub use decode::{BatchRecordIter, BorrowedEvent, decode_batch, validate_fix_and_decode_batch};
+pub use decode::{
+    BatchRecordIter, BorrowedEvent, BorrowedRecord, decode_batch, validate_fix_and_decode_batch,
+};
+pub use delivery_time::{
+    DELIVER_AT_HEADER, DeliveryTimeError, MAX_DELIVERY_DELAY, delivery_delay, parse_delivery_time,
+    parse_rfc3339,
+};
 pub use error::{BatchError, RecordFault};
 pub use event::{Event, Header, MAX_TIMESTAMP_MS, Record};
 pub use foreign::{decode_kafka_broker_batch, rewrite_batch_producer};

@@ -1,21 +1,29 @@
 //! Tests events against the conditions of a search. Performs no I/O.
 
+use std::sync::Arc;
+
 use meridian_enforcement::EventPart;
+use meridian_filter::{
+    Evaluation, Filter, FilterInput, MAX_COST_PER_EVENT, SchemaDecodeResult, stored_part,
+    with_borrowed_record,
+};
 use meridian_schema::decoder::Decoder;
+use meridian_types::Partition;
 use meridian_wire::v1::search_condition::{Comparison, Target as TargetKind};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::json_path::JsonPath;
-use crate::payload::{LazyPayload, MatchResult, SchemaDecodeResult};
+use crate::payload::{LazyPayload, MatchResult, decode_payload};
 use crate::predicate::Predicate;
 
 const MAX_CONDITIONS: usize = 16;
 const MAX_CONDITION_TEXT_BYTES: usize = 4096;
 
-/// The conditions, the decoders and the time range of a search.
+/// The conditions, the filter, the decoders and the time range of a search.
 #[derive(Debug)]
 pub(crate) struct EventMatcher {
     conditions: Vec<SearchCondition>,
+    pub filter: Option<Arc<Filter>>,
     key_decoder: Decoder,
     value_decoder: Decoder,
     from_ms: u64,
@@ -55,6 +63,7 @@ impl EventMatcher {
         });
         Ok(Self {
             conditions: conditions.collect::<Result<_, _>>()?,
+            filter: None,
             key_decoder,
             value_decoder,
             from_ms,
@@ -62,11 +71,37 @@ impl EventMatcher {
         })
     }
 
+    /// Evaluates whether an event meets all conditions and the filter.
+    pub fn evaluate(
+        &self,
+        event: &v1::StoredEvent,
+        partition: Partition,
+        decode_with_schema: impl Fn(EventPart) -> SchemaDecodeResult,
+    ) -> Evaluation {
+        let by_conditions = self.matches(event, &decode_with_schema);
+        let Some(filter) = self.filter.as_ref().filter(|_| by_conditions != Ok(false)) else {
+            return Evaluation { result: by_conditions.map_err(Into::into), cost: 0 };
+        };
+        let mut evaluation = with_borrowed_record(event, |record| {
+            let decode = |part| {
+                let decoder = if part == EventPart::Key { self.key_decoder } else { self.value_decoder };
+                decode_payload(stored_part(record, part).unwrap_or_default(), decoder, || {
+                    decode_with_schema(part)
+                })
+            };
+            filter.matches(FilterInput { record, partition, decode_with_schema: &decode }, MAX_COST_PER_EVENT)
+        });
+        if let (Err(error), Ok(true)) = (by_conditions, &evaluation.result) {
+            evaluation.result = Err(error.into());
+        }
+        evaluation
+    }
+
     /// Returns whether an event meets all conditions.
     ///
     /// # Errors
     /// The result depends on a key or value that cannot be decoded.
-    pub fn matches(
+    fn matches(
         &self,
         event: &v1::StoredEvent,
         decode_with_schema: impl Fn(EventPart) -> SchemaDecodeResult,

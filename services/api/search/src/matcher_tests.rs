@@ -1,12 +1,12 @@
 //! Tests of the matcher.
 
 use bytes::Bytes;
+use meridian_filter::DecodeFault;
 use meridian_schema::framing::{Payload, SchemaId};
 use meridian_schema::{Format, Schema};
 use v1::PayloadDecoder as Wire;
 
 use super::*;
-use crate::payload::DecodeFault;
 
 const EQUALS: Comparison = Comparison::Unspecified;
 const CONTAINS: Comparison = Comparison::Contains;

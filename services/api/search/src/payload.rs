@@ -3,54 +3,16 @@
 //! A test fails, instead of returning `false`, if a match could be hidden in bytes that cannot be decoded.
 
 use std::cell::{Cell, OnceCell};
-use std::fmt;
 
-use meridian_enforcement::{EventPart, describe_schema_id};
+use meridian_enforcement::EventPart;
+use meridian_filter::{DecodeError, DecodeFault, SchemaDecodeResult};
 use meridian_schema::JsonVariants;
 use meridian_schema::decoder::{Decoder, as_json};
-use meridian_schema::framing::SchemaId;
 
 use crate::json_path::JsonPath;
 use crate::predicate::{Predicate, is_binary};
 
 pub(crate) type MatchResult = Result<bool, DecodeError>;
-/// `None` if the payload carries no schema id.
-pub(crate) type SchemaDecodeResult = Result<Option<JsonVariants>, DecodeFault>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct DecodeError {
-    pub part: EventPart,
-    pub fault: DecodeFault,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum DecodeFault {
-    UnknownSchema(SchemaId),
-    AmbiguousSchema(SchemaId),
-    RejectedBySchema(SchemaId),
-    /// The payload is not text, and neither a schema id nor the user says what it is.
-    Binary,
-    RejectedByDecoder(Decoder),
-}
-
-impl fmt::Display for DecodeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the {} ", self.part)?;
-        match self.fault {
-            DecodeFault::UnknownSchema(id) => {
-                write!(f, "names {}, which is not registered", describe_schema_id(id))
-            }
-            DecodeFault::AmbiguousSchema(id) => {
-                write!(f, "names {}, which differs between schema contexts", describe_schema_id(id))
-            }
-            DecodeFault::RejectedBySchema(id) => {
-                write!(f, "cannot be decoded with {}", describe_schema_id(id))
-            }
-            DecodeFault::Binary => f.write_str("is binary and has no schema id"),
-            DecodeFault::RejectedByDecoder(decoder) => write!(f, "is not {}", decoder.expected_input()),
-        }
-    }
-}
 
 /// The key or the value of an event. It is decoded at most once.
 pub(crate) struct LazyPayload<'a> {
@@ -114,20 +76,28 @@ impl<'a> LazyPayload<'a> {
     }
 
     fn decode(&self, data: &[u8]) -> &SchemaDecodeResult {
-        self.decoded.get_or_init(|| {
-            let json = match self.decoder {
-                Decoder::Auto => return (self.decode_with_schema)(self.part),
-                Decoder::Text => return Ok(None),
-                Decoder::Schema => (self.decode_with_schema)(self.part)?,
-                decoder => decoder.to_json(data).map(JsonVariants::from),
-            };
-            json.map(Some).ok_or(DecodeFault::RejectedByDecoder(self.decoder))
-        })
+        self.decoded
+            .get_or_init(|| decode_payload(data, self.decoder, || (self.decode_with_schema)(self.part)))
     }
 
     fn error(&self, fault: DecodeFault) -> DecodeError {
         DecodeError { part: self.part, fault }
     }
+}
+
+/// Converts a key or value to JSON. Returns `None` if the stored bytes are to be used.
+pub(crate) fn decode_payload(
+    data: &[u8],
+    decoder: Decoder,
+    decode_with_schema: impl FnOnce() -> SchemaDecodeResult,
+) -> SchemaDecodeResult {
+    let json = match decoder {
+        Decoder::Auto => return decode_with_schema(),
+        Decoder::Text => return Ok(None),
+        Decoder::Schema => decode_with_schema()?,
+        decoder => decoder.to_json(data).map(JsonVariants::from),
+    };
+    json.map(Some).ok_or(DecodeFault::RejectedByDecoder(decoder))
 }
 
 fn any_variant_has_field(json: &JsonVariants, path: &JsonPath, test: &Predicate) -> bool {

@@ -5,12 +5,11 @@
 
 use std::time::Duration;
 
+use meridian_filter::EvaluationError;
 use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::v1;
 use meridian_wire::v1::search_events_response::Response;
 use meridian_wire::v1::search_progress::End;
-
-use crate::payload::DecodeError;
 
 /// How long a search waits for open transactions to end, once it has read all other events.
 const OPEN_TRANSACTION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,8 +28,8 @@ pub(crate) struct SearchEndPosition {
 
 /// A result of filtering the subscription's responses.
 pub(crate) enum ScanUpdate {
-    /// The events of one response that match, and those that could not be decoded.
-    Matches(Lane, v1::Events, Vec<(Offset, DecodeError)>),
+    /// The events of one response that match, and those that could not be decoded or evaluated.
+    Matches(Lane, v1::Events, Vec<(Offset, EvaluationError)>),
     /// The lane has no further matches before this offset.
     ScannedUpTo(Lane, Offset),
     Gap(Lane, v1::Gap),
@@ -47,6 +46,7 @@ pub(crate) struct ScanProgress {
     first_decode_error: String,
     /// Time spent waiting for events since the cursor last moved.
     stalled_for: Duration,
+    pub has_filter: bool,
 }
 
 impl ScanProgress {
@@ -63,6 +63,7 @@ impl ScanProgress {
             undecodable_events: 0,
             first_decode_error: String::new(),
             stalled_for: Duration::ZERO,
+            has_filter: false,
         }
     }
 
@@ -142,6 +143,7 @@ impl ScanProgress {
             stream_id: self.cursor.stream.0,
             undecodable_events: Some(self.undecodable_events),
             first_decode_error: self.first_decode_error.clone(),
+            filtered: self.has_filter,
         })
     }
 }
@@ -153,10 +155,10 @@ fn cursor_offset(cursor: &Cursor, lane: Lane) -> Offset {
 #[cfg(test)]
 mod tests {
     use meridian_enforcement::EventPart;
+    use meridian_filter::{DecodeError, DecodeFault};
     use meridian_types::{Origin, Partition, RegionId, StreamId};
 
     use super::*;
-    use crate::payload::DecodeFault;
 
     const LANE: Lane =
         Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) };
@@ -201,7 +203,7 @@ mod tests {
         for (limit, expected) in [(1, 1), (100, 2)] {
             let mut scan = scan_with_limit(limit);
             let events = vec![v1::StoredEvent { offset: 5, ..Default::default() }];
-            let undecodable = [3, 7, 10].map(|offset| (Offset(offset), error)).to_vec();
+            let undecodable = [3, 7, 10].map(|offset| (Offset(offset), error.into())).to_vec();
             scan.apply(ScanUpdate::Matches(LANE, v1::Events { events, ..Default::default() }, undecodable));
             assert_eq!(scan.undecodable_events, expected, "limit {limit}");
             assert!(scan.first_decode_error.starts_with("offset 3 of partition 0: the key is binary"));

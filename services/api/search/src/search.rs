@@ -12,6 +12,7 @@ use meridian_gateway::gateway::quota_table::limit::QuotaLimitKind;
 use meridian_gateway::quotas::accounting::meter_read;
 use meridian_gateway::schemas::{wait_for_latest_schemas, with_schemas};
 use meridian_gateway::subscribe::delivery_tracker::count_delivered_events;
+use meridian_gateway::subscribe::event_filter::compile_filter;
 use meridian_gateway::subscribe::latest::latest_cursor_and_blocking_offsets;
 use meridian_gateway::subscribe::subscription::open_search_subscription;
 use meridian_metadata::catalog::StreamRow;
@@ -25,7 +26,7 @@ use meridian_wire::{ApiError, Message as _, Reason, append_grpc_frame, encode_gr
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 use tonic::Status;
 
-use crate::chunk_filter::{FilteredChunk, filter_chunk, start_cursor};
+use crate::chunk_filter::{ChunkPosition, FilteredChunk, filter_chunk, start_cursor};
 use crate::limiter::{SearchLimiter, SearchPermit};
 use crate::matcher::EventMatcher;
 use crate::scan::{ScanProgress, SearchEndPosition};
@@ -70,9 +71,11 @@ impl Search {
     ) -> Result<Self, ApiError> {
         gateway.check_serves_reads()?;
         let stream = Box::pin(gateway.resolve_locally_stored_stream(request.stream.as_ref(), 0)).await?;
-        let (matcher, limit) = (Arc::new(EventMatcher::new(&request)?), match_limit(request.limit)?);
+        let (mut matcher, limit) = (EventMatcher::new(&request)?, match_limit(request.limit)?);
         check_partitions(&stream, &request.partitions)?;
         let permit = limiter.try_acquire(stream.tenant)?;
+        matcher.filter = Box::pin(compile_filter(&gateway, &request.filter)).await?;
+        let matcher = Arc::new(matcher);
         let end = Box::pin(find_search_end(&gateway, &stream, &request.partitions)).await?;
         let from = match request.from_ms {
             _ if !request.cursor.is_empty() => StartPosition::Cursor(request.cursor),
@@ -91,7 +94,8 @@ impl Search {
         };
         let (mut chunks, final_status) = Box::pin(open_search_subscription(gateway.clone(), start)).await?;
         let (first_chunk, _) = chunks.next().await.ok_or_else(|| gateway.not_ready_error())?;
-        let scan_progress = ScanProgress::new(start_cursor(first_chunk)?, end, limit);
+        let mut scan_progress = ScanProgress::new(start_cursor(first_chunk)?, end, limit);
+        scan_progress.has_filter = matcher.filter.is_some();
         let subscription = append_final_status(chunks, final_status).boxed();
         Ok(Self { gateway, stream, matcher, scan_progress, subscription, has_synced_schemas: false, permit })
     }
@@ -158,14 +162,37 @@ impl Search {
     async fn send_matches(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
-        (chunk, permit): ResponseChunk,
+        (chunk, mut permit): ResponseChunk,
     ) -> Result<(), SearchInterruption> {
-        let mut filtered = self.filter_chunk(chunk.clone()).await?;
+        let mut start = ChunkPosition::default();
+        loop {
+            let (mut responses, resume_at) = self.encode_matches(&chunk, start).await?;
+            let resume_at = resume_at.filter(|_| self.scan_progress.end_reason().is_none());
+            if resume_at.is_some() {
+                responses.extend(progress_chunk(&self.scan_progress, End::Unspecified).0);
+            }
+            if !responses.is_empty() {
+                let permit =
+                    if resume_at.is_some() { BytePermit::default() } else { std::mem::take(&mut permit) };
+                send_chunk(&self.gateway, out, (responses.into(), permit)).await?;
+            }
+            let Some(resume_at) = resume_at else { return Ok(()) };
+            start = resume_at;
+        }
+    }
+
+    /// Filters a chunk for one turn. Returns the encoded responses, and where to continue.
+    async fn encode_matches(
+        &mut self,
+        chunk: &Bytes,
+        start: ChunkPosition,
+    ) -> Result<(Vec<u8>, Option<ChunkPosition>), SearchInterruption> {
+        let mut filtered = self.filter_chunk(chunk.clone(), start).await?;
         if filtered.has_unknown_schema && !self.has_synced_schemas {
             // The schema may have just been registered on another node. If it stays unknown, its events are counted as undecodable.
             self.has_synced_schemas = true;
             let _ = timeout(SCHEMA_SYNC_TIMEOUT, Box::pin(wait_for_latest_schemas(&self.gateway))).await;
-            filtered = self.filter_chunk(chunk).await?;
+            filtered = self.filter_chunk(chunk.clone(), start).await?;
         }
         let mut buffer = Vec::new();
         for step in filtered.scan_updates {
@@ -177,18 +204,21 @@ impl Search {
             }
             append_grpc_frame(&v1::SearchEventsResponse { response: Some(response) }, &mut buffer);
         }
-        if buffer.is_empty() {
-            return Ok(());
-        }
-        send_chunk(&self.gateway, out, (buffer.into(), permit)).await
+        Ok((buffer, filtered.resume_at))
     }
 
     // Takes `&mut self` because `Search` is not `Sync`, and the future must be `Send`.
-    async fn filter_chunk(&mut self, chunk: Bytes) -> Result<FilteredChunk, SearchInterruption> {
+    async fn filter_chunk(
+        &mut self,
+        chunk: Bytes,
+        start: ChunkPosition,
+    ) -> Result<FilteredChunk, SearchInterruption> {
         let (gateway, matcher) = (self.gateway.clone(), self.matcher.clone());
         let stream = self.stream.clone();
         let work = move || {
-            with_schemas(&gateway, stream.tenant, |schemas| filter_chunk(chunk, &matcher, schemas, &stream))
+            with_schemas(&gateway, stream.tenant, |schemas| {
+                filter_chunk(chunk, start, &matcher, schemas, &stream)
+            })
         };
         let result = self.permit.run_blocking(work).await;
         result

@@ -267,6 +267,31 @@ async fn decodes_values_with_their_registered_schemas() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn filter_applies_with_the_conditions_and_the_decoders() {
+    let node = TestNode::start().await;
+    node.create_stream(STREAM, 1).await;
+    let long_list = format!("[{}0]", "0,".repeat(200));
+    let values = ["[1]", &long_list, "[2]", &long_list, "[1, 2]", "\0\0\0\x07"];
+    node.publish_batch(batch_request(STREAM, 0, batch_of(&values, None))).await.unwrap();
+    let with_filter = |filter: &str, request| v1::SearchEventsRequest { filter: filter.into(), ..request };
+
+    // Each long list ends a turn of the search.
+    let cubic = "offset < 5 && value.all(a, value.all(b, value.all(c, a == c)))";
+    let result = search(&node, with_filter(cubic, all_events())).await;
+    result.assert_complete(6);
+    assert_eq!(result.values(), ["[1]", "[2]"]);
+    assert_eq!((result.progress.filtered, result.progress.undecodable_events), (true, Some(2)));
+    assert!(result.progress.first_decode_error.starts_with("offset 1 of partition 0: the filter exceeds"));
+
+    let has_two = request(Target::Value, "", Comparison::Contains, "2");
+    assert_eq!(search(&node, with_filter("1 in value", has_two)).await.values(), ["[1, 2]"]);
+    let integers = v1::SearchEventsRequest { value_decoder: v1::PayloadDecoder::Int.into(), ..all_events() };
+    assert_eq!(search(&node, with_filter("value == 7", integers)).await.values(), [values[5]]);
+    let invalid = start_search(&node, with_filter("value >", all_events())).await;
+    assert_reason(invalid.map(drop), Reason::InvalidArgument, "an invalid filter");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejects_callers_without_permission_and_invalid_requests() {
     let node = start_with_auth().await;
     let owner = owner_admin(&node);

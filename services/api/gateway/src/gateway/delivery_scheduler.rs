@@ -5,28 +5,45 @@
 //! those tasks. Despite the limit, a slow reader never blocks another reader.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// A semaphore that admits deliveries in arrival order.
+/// Admits deliveries, and expensive filters, in arrival order.
 #[derive(Debug)]
-pub(crate) struct DeliveryScheduler(Semaphore);
+pub(crate) struct DeliveryScheduler {
+    deliveries: Semaphore,
+    filter_threads: Arc<Semaphore>,
+}
 
 impl Default for DeliveryScheduler {
     /// Allows one concurrent delivery per two CPU cores. The other half of the cores is left for the connections, which
     /// need about as much CPU to send the data.
     fn default() -> Self {
-        Self(Semaphore::new(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2))))
+        Self::new(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)))
     }
 }
 
 impl DeliveryScheduler {
+    fn new(concurrency: usize) -> Self {
+        Self {
+            deliveries: Semaphore::new(concurrency),
+            filter_threads: Arc::new(Semaphore::new(concurrency)),
+        }
+    }
+
+    /// Waits for the right to compile or evaluate a filter on a blocking thread. Never returns `None`, because the
+    /// semaphore is never closed.
+    pub async fn acquire_filter_thread(&self) -> Option<OwnedSemaphorePermit> {
+        self.filter_threads.clone().acquire_owned().await.ok()
+    }
+
     /// Runs `delivery` after the deliveries queued before it. The next delivery may start as soon as this one has to
     /// wait for its reader, the disk or another node.
     pub async fn run<T>(&self, delivery: impl Future<Output = T>) -> T {
         let mut delivery = pin!(delivery);
-        let permit = self.0.acquire().await;
+        let permit = self.deliveries.acquire().await;
         // Let the worker thread run its other tasks and poll its sockets first.
         tokio::task::yield_now().await;
         let first_poll = futures::poll!(&mut delivery);
@@ -49,7 +66,7 @@ mod tests {
     #[tokio::test]
     async fn many_readers_or_a_stuck_one_do_not_block_other_tasks() {
         let (scheduler, finished_readers) =
-            (Arc::new(DeliveryScheduler(Semaphore::new(1))), Arc::new(Mutex::new(Vec::new())));
+            (Arc::new(DeliveryScheduler::new(1)), Arc::new(Mutex::new(Vec::new())));
         let spawn_reader = |reader_index: u32| {
             let (scheduler, finished_readers) = (scheduler.clone(), finished_readers.clone());
             tokio::spawn(async move {

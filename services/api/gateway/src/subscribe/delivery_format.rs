@@ -1,7 +1,7 @@
 //! Converts stored batches into responses in the reader's format: the unchanged batch, several smaller batches, or
 //! individual events. Filtered events are omitted. Performs no I/O.
 
-use std::iter::Peekable;
+use std::iter::{Peekable, Take};
 
 use meridian_batch::{
     BatchBuilder, BatchError, BatchInfo, BatchLimits, BatchRecordIter, BatchView, Codec, IdempotentProducer,
@@ -139,12 +139,24 @@ impl DeliveryFormat {
         batch: LaneBatch,
         first_offset: Offset,
     ) -> Result<BatchSplitter, BatchError> {
+        self.split_selected_events(lane, batch, first_offset, |_| None)
+    }
+
+    /// Like [`Self::split_batch`], but `select` may return whether each event from `first_offset` is omitted. The
+    /// responses then end after the last event that has a flag.
+    pub fn split_selected_events(
+        self,
+        lane: Lane,
+        batch: LaneBatch,
+        first_offset: Offset,
+        select: impl FnOnce(&BatchRecordIter) -> Option<Vec<bool>>,
+    ) -> Result<BatchSplitter, BatchError> {
         let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
         let mut records = decode_batch(batch.batch, &BatchLimits::FOR_STORED_BATCHES)?;
         let batch_info = *records.info();
-        for _ in batch.base_offset.0..first_offset.0 {
-            records.next();
-        }
+        records.skip_records(first_offset.count_since(batch.base_offset) as usize);
+        let omitted_flags = select(&records);
+        let event_count = omitted_flags.as_ref().map_or(records.len(), Vec::len);
         Ok(BatchSplitter {
             format: self,
             lane,
@@ -152,8 +164,9 @@ impl DeliveryFormat {
             base_offset: batch.base_offset,
             epoch,
             batch_info,
-            omitted_events: OmittedEvents { first_offset, omitted_flags: Vec::new() },
-            records: records.peekable(),
+            omitted_events: OmittedEvents { first_offset, omitted_flags: omitted_flags.unwrap_or_default() },
+            records: records.take(event_count).peekable(),
+            end_offset: first_offset.plus(event_count as u64),
         })
     }
 }
@@ -231,7 +244,9 @@ pub(crate) struct BatchSplitter {
     epoch: LogEpoch,
     batch_info: BatchInfo,
     omitted_events: OmittedEvents,
-    records: Peekable<BatchRecordIter>,
+    records: Peekable<Take<BatchRecordIter>>,
+    /// The offset after the last of `records`.
+    end_offset: Offset,
 }
 
 /// The events of a batch that the reader does not receive.
@@ -286,12 +301,14 @@ impl BatchSplitter {
 
     /// Consumes the next run of omitted events and returns a `Skipped` response for it.
     fn skip_omitted_events(&mut self) -> Option<ResponseWithCreditCost> {
-        let first_offset = self.records.peek()?.offset;
-        let mut next_offset = first_offset;
-        while let Some(record) = self.records.next_if(|record| self.omitted_events.contains(record.offset)) {
-            next_offset = record.offset.plus(1);
-        }
-        (next_offset > first_offset).then(|| skipped_offsets_response(self.lane, first_offset, next_offset))
+        let first_offset = Offset(self.end_offset.0 - self.records.len() as u64);
+        let count = (0..).take_while(|index| self.omitted_events.contains(first_offset.plus(*index))).count();
+        let last = self.records.nth(count.checked_sub(1)?)?;
+        Some(skipped_offsets_response(self.lane, first_offset, last.offset.plus(1)))
+    }
+
+    pub fn end_offset(&self) -> Offset {
+        self.end_offset
     }
 
     /// Returns the memory needed in addition to the batch itself.
@@ -355,9 +372,11 @@ impl BatchSplitter {
         while bytes < MAX_EVENTS_RESPONSE_BYTES
             && let Some(record) = self.records.peek()
         {
-            if self.omitted_events.contains(record.offset)
-                || !self.format.time_filter.matches(record.event.timestamp)
-            {
+            if self.omitted_events.contains(record.offset) {
+                self.skip_omitted_events();
+                continue;
+            }
+            if !self.format.time_filter.matches(record.event.timestamp) {
                 self.records.next();
                 continue;
             }

@@ -7,6 +7,9 @@
 pub(crate) mod credits;
 pub(crate) mod delivery_format;
 pub mod delivery_tracker;
+pub mod event_filter;
+pub(crate) mod filter_scan;
+pub(crate) mod filtered_batch;
 pub(crate) mod lane_merge;
 pub mod latest;
 pub(crate) mod linger;

@@ -149,12 +149,22 @@ impl NewestEventByKey {
     /// # Errors
     /// Fails if the subscription tracks too many keys.
     pub fn should_deliver(&mut self, event: &Event, position: EventRecency) -> Result<bool, ApiError> {
-        let Some(key) = &event.key else { return Ok(true) };
+        self.should_deliver_key(event.key.as_deref(), event.value.is_none(), position)
+    }
+
+    /// Like [`Self::should_deliver`], for an event that is not decoded.
+    pub fn should_deliver_key(
+        &mut self,
+        key: Option<&[u8]>,
+        is_tombstone: bool,
+        position: EventRecency,
+    ) -> Result<bool, ApiError> {
+        let Some(key) = key else { return Ok(true) };
         Ok(match self.compare_and_record(key, position)? {
             Ordering::Less => false,
             // The event was already indexed as its key's newest. Deliver it, unless it is a tombstone and the reader
             // started with no state to delete.
-            Ordering::Equal => event.value.is_some() || !self.reader_starts_empty,
+            Ordering::Equal => !is_tombstone || !self.reader_starts_empty,
             Ordering::Greater => true,
         })
     }

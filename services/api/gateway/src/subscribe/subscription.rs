@@ -4,6 +4,7 @@
 
 mod deliver;
 mod delivery_order;
+mod filtered;
 mod hole_reports;
 mod key_scan;
 mod merge;
@@ -31,6 +32,7 @@ use v1::subscribe_response::Response as ResponseKind;
 use v1::subscribe_start::From;
 
 pub use self::delivery_order::DeliveryOrder;
+use self::filtered::FilterState;
 use self::hole_reports::HoleReports;
 use self::key_scan::KeyIndex;
 use self::merge::KeyOrderMergeState;
@@ -49,6 +51,7 @@ use crate::quotas::throttle::UNARY_CALL_QUOTA_GRACE_PERIOD;
 use crate::subscribe::credits::{CreditSource, request_status_to_api_error};
 use crate::subscribe::delivery_format::DeliveryFormat;
 use crate::subscribe::delivery_tracker::DeliveryTracker;
+use crate::subscribe::event_filter::{FilterRunner, compile_filter};
 use crate::subscribe::latest::{advance_to_end_of_order, check_not_converting};
 use crate::subscribe::linger::batching_delay_for_readers;
 use crate::subscribe::newest_by_key::NewestEventByKey;
@@ -120,7 +123,7 @@ pub(crate) async fn open_subscription(
         Err(status) => return Err(request_status_to_api_error(&status)),
     };
     let (first_request, _permit) = first_request.unzip();
-    let Some(RequestKind::Start(start)) = first_request else {
+    let Some(RequestKind::Start(start) | RequestKind::FilteredStart(start)) = first_request else {
         return Err(ApiError::new(
             Reason::InvalidArgument,
             "the first message of a subscription must be `start`",
@@ -197,6 +200,7 @@ async fn spawn_subscription(
         UNARY_CALL_QUOTA_GRACE_PERIOD,
     )?;
     let subscriber_slot = gateway.subscriber_slots().try_acquire()?;
+    let filter = Box::pin(compile_filter(&gateway, &start.filter)).await?;
     let mut subscription = Subscription {
         plan: ReadPlan::new(Cursor::start(stream.id)),
         stream: stream.id,
@@ -219,6 +223,9 @@ async fn spawn_subscription(
         key_index: newest_by_key.map(|newest| {
             let resumed_generation = if is_cursor_translated { 0 } else { start.initial_purge_generation };
             KeyIndex::new(newest, gateway.catalog().state().compaction_horizon(stream.id), resumed_generation)
+        }),
+        filter_state: filter.map(|filter| {
+            Box::new(FilterState::new(FilterRunner::new(gateway.clone(), stream.clone(), filter)))
         }),
         credit_bytes: saturating_i64(start.credit_bytes),
         local_lane_watch: LaneWatch::new(stream.id, gateway.reads()),
@@ -292,6 +299,7 @@ struct Subscription {
     merge_state: Option<KeyOrderMergeState>,
     /// Set if the reader wants only the latest event of each key.
     key_index: Option<KeyIndex>,
+    filter_state: Option<Box<FilterState>>,
     /// Remaining flow-control credit in bytes. A batch larger than the credit makes the value negative until the reader
     /// grants more. The value is not clamped at zero, because each oversized batch would then permanently increase the
     /// bytes allowed in flight.
@@ -569,6 +577,7 @@ impl Subscription {
             partitions,
             cursor: self.plan.cursor().to_bytes().into(),
             latest_by_key: self.key_index.is_some(),
+            filtered: self.filter_state.is_some(),
             cursor_translated: self.is_cursor_translated,
             initial_purge_generation: self
                 .key_index
@@ -722,6 +731,7 @@ impl Subscription {
                     // If a caught-up message (mark) is due, send it before pausing, because a busy stream always has
                     // more events after the pause.
                     let is_mark_due = self.needs_caught_up_mark() && self.next_mark_at() <= Instant::now();
+                    let linger = linger.max(self.filter_state.as_mut().and_then(|state| state.take_linger()));
                     if !is_mark_due && !self.plan.has_lanes_to_read() {
                         linger_until = linger.map(|linger| Instant::now() + linger);
                     }

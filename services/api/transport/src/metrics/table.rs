@@ -100,6 +100,8 @@ metrics! {
         publish_seconds: LatencyHistogram = LatencyHistogram::new(histogram_bucket_bounds(0.000_1)), "Seconds from receiving a batch to acknowledging it";
         delivered_events: Counter, "Events delivered to subscribers";
         delivered_bytes: Counter, "Bytes of batches delivered to subscribers";
+        filtered_out_events: Counter, "Events that were not delivered because they did not match the filter of a subscription, group or queue";
+        filter_failed_events: Counter, "Events that were not delivered because the filter of a subscription, group or queue could not be evaluated on them";
         cross_zone_read_bytes: Counter, "Bytes of batches that this node read from replicas in other zones of its region";
         cross_zone_fetch_bytes: Counter, "Bytes of batches delivered to Kafka consumers whose `client.rack` differs from this node's zone";
         end_to_end_seconds: LatencyHistogram = LatencyHistogram::new(histogram_bucket_bounds(0.001)), "Seconds from publishing an event in any region to delivering it to an already connected \
@@ -139,7 +141,8 @@ metrics! {
         expired_history_skips: Counter, "Kafka fetches that continued past deleted events from before a stream's conversion. The node logs \
          the stream and the offsets";
         queue_leased_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are leased to workers";
-        queue_delayed_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are waiting for their scheduled time or for a retry";
+        queue_delayed_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are waiting for the delay of the queue or for a retry";
+        queue_scheduled_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are waiting for their own delivery time";
         queue_dead_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are in the dead-letter queue and have not been redriven";
         queue_lost_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that can no longer be processed, because retention or a trim deleted the \
          event, or because the dead-letter stream was deleted";

@@ -48,7 +48,7 @@ const GAP_REASON_PURGED_TOMBSTONES: &str = "log compaction may have removed tomb
  contain deleted keys. Read from the start into an empty table. To allow longer pauses, raise delete.retention.ms";
 /// How often a subscription sends the cursor to a reader that receives individual events. Such a reader cannot work out
 /// the cursor itself.
-const CURSOR_SEND_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const CURSOR_SEND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often an idle subscription sends a keepalive message. Many proxies close streams that are idle for a minute.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 /// Limits the lanes per send, so that the subscription stays responsive to its other inputs.
@@ -56,7 +56,7 @@ const MAX_LANES_PER_SEND: usize = 16;
 /// Reads up to this size are sent together with the reads of other lanes. A larger read is sent immediately.
 const MAX_COALESCED_READ_BYTES: u64 = 32 * 1024;
 /// Uncompressed batches up to this size are split on the async thread.
-const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
+pub(super) const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
 
 impl Subscription {
     /// Reads and sends the lanes that may have new events. The results of small reads are sent together, because each
@@ -257,7 +257,11 @@ impl Subscription {
         let may_be_late = self.order().and_then(StreamOrder::home).is_some_and(|home| {
             lane.origin != home.origin || home.ordered_end(lane.partition, lane.origin) > Offset::ZERO
         });
+        if let Some(state) = &mut self.filter_state {
+            state.runner.start_read();
+        }
         let is_shared = self.key_index.is_none()
+            && self.filter_state.is_none()
             && (self.order_state.is_none() || self.current_span().is_some())
             && !may_be_late
             && self.response_cache.should_share_responses();
@@ -302,6 +306,12 @@ impl Subscription {
                     continue;
                 }
             };
+            if self.filter_state.is_some() {
+                if Box::pin(self.pack_filtered_batch(out, lane, &batch, first)).await? {
+                    tracker.add_batch(&batch, first);
+                }
+                continue;
+            }
             let bytes = batch.batch.len() as u64;
             let split_output = self.split_batch(out, lane, &batch, first).await?;
             let total_events = batch.next_offset().0 - first.0;
@@ -358,7 +368,7 @@ impl Subscription {
         self.response_packer.add_packed_bytes(bytes);
     }
 
-    fn record_delivery(&self, lane: Lane, events: u64, bytes: u64) {
+    pub(super) fn record_delivery(&self, lane: Lane, events: u64, bytes: u64) {
         if self.is_search {
             self.caller_quotas().consume(QuotaLimitKind::EgressRate, bytes);
         } else {
@@ -367,7 +377,7 @@ impl Subscription {
         }
     }
 
-    async fn pack_response(
+    pub(super) async fn pack_response(
         &mut self,
         out: &ResponseStream<ResponseChunk>,
         mut part: delivery_format::ResponseWithCreditCost,

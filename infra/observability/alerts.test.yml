@@ -504,6 +504,15 @@ tests:
       - {expr: *threshold, eval_time: 9m, exp_samples: [{labels: '{threshold="100"}', value: 1}]}
       - {expr: *firing, eval_time: 20m, exp_samples: []}
 
+  - name: MeridianFilterFails
+    interval: 1m
+    input_series:
+      - {series: 'meridian_filter_failed_events_total{job="meridian",instance="us-1"}', values: '0+0x4 3+0x20'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - {expr: *firing, eval_time: 5m, exp_samples: [{labels: '{alertname="MeridianFilterFails"}', value: 1}]}
+      - {expr: *firing, eval_time: 16m, exp_samples: []}
+
   - name: MeridianQuotaSlows
     interval: 1m
     input_series:

@@ -367,6 +367,12 @@ groups:
           summary: "Consumer lag of group {{ $labels.group }} on stream {{ $labels.stream }} in region {{ $labels.region }} is {{ $value | humanizeDuration }} and is not decreasing"
           runbook_url: docs/operate/runbook.md#meridianconsumersbehind
 
+      - alert: MeridianFilterFails
+        expr: increase(meridian_filter_failed_events_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Filters on {{ $labels.instance }} cannot be evaluated on some events, which are therefore not delivered"
+          runbook_url: docs/operate/runbook.md#meridianfilterfails
       - alert: MeridianQueueLostEvents
         # The count persists until the queue is reset, so fire only for an hour after it rises.
         # Aggregated by region, because the queue's coordinator can move to another node.

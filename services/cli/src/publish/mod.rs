@@ -448,7 +448,7 @@ fn print_summary(
     // advice.
     if stats.first_failure().is_some() || !matches!(send_outcome, SendStopReason::InvalidInput(_)) {
         progress += &match has_idempotency_keys {
-            true => "\nto resume, repeat the command; events that are stored are not stored again".to_owned(),
+            true => "\nif you repeat the command, the events that are already stored are skipped".to_owned(),
             false => stats.resume_advice(),
         };
     }

@@ -22,6 +22,8 @@ while IFS= read -r file; do
         *.sh) shell_files+=("$file") ;;
         # services/sdk/python/test.sh lints these, with the client's dependencies.
         services/sdk/python/*.py | benches/clients/python/*.py) ;;
+        # services/sdk/examples/outbox/test.sh lints these.
+        services/sdk/examples/outbox/*.py) ;;
         "$example"/*.py) example_files+=("$root/$file") ;;
         "$kafka_tests"/*.py) kafka_files+=("$root/$file") ;;
         *.py) other_files+=("$root/$file") ;;

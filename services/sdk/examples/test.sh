@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the examples against a cluster started from $MERIDIAN_BIN.
-# `test.sh lint` only compiles the C examples and lints the Go example, and needs no binary. infra/lint-scripts.sh lints the Python example.
+# `test.sh lint` only compiles the C examples and lints the Go and outbox examples, and needs no binary.
+# infra/lint-scripts.sh lints the Python example.
 # Needs: Python 3.9 and Go, whose packages it installs into $MERIDIAN_BUILD, and a C compiler. Installs librdkafka with apt-get.
 set -euo pipefail
 cd "$(dirname "$0")"
@@ -13,6 +14,8 @@ skip() {
     printf 'SKIPPED: examples in %s: %s\n' "$1" "$2"
     exit 0
 }
+
+outbox/test.sh "$@"
 
 # Recreate the virtual environment only when the requirements change.
 requirements=$(cat python/requirements.txt)

@@ -326,6 +326,20 @@ impl Cluster {
 }
 
 impl BenchPublisher {
+    /// Gives each event a unique idempotency key. Every publisher uses the same sequence of keys.
+    pub fn enable_idempotency_keys(&mut self) -> Result<(), BenchError> {
+        match self {
+            Self::Sdk(sender) => sender.enable_idempotency_keys(),
+            Self::JetStream(sender) => sender.enable_message_ids(),
+            Self::Streaming(_) | Self::Unary(_) | Self::Kafka(_) => {
+                return Err(BenchError::other(
+                    "this publisher has no idempotency keys: use the SDK or JetStream",
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Sends an event, waiting while the client's buffers are full.
     ///
     /// # Errors

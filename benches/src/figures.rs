@@ -70,6 +70,7 @@ pub struct BenchSuite {
     run_dir: PathBuf,
     cluster_dir: PathBuf,
     table: Table,
+    failed_names: Vec<&'static str>,
 }
 
 impl BenchSuite {
@@ -113,7 +114,16 @@ impl BenchSuite {
             dir.join("cluster"),
             Table::new(&["measurement", "result", "baseline", "checked value", "target"]),
         );
-        Ok(Self { selected_names, scale, binaries, timings, run_dir: dir, cluster_dir, table })
+        Ok(Self {
+            selected_names,
+            scale,
+            binaries,
+            timings,
+            run_dir: dir,
+            cluster_dir,
+            table,
+            failed_names: Vec::new(),
+        })
     }
 
     pub fn bench_runner(&self) -> BenchRunner<'_> {
@@ -126,6 +136,23 @@ impl BenchSuite {
             eprintln!("  {}: {} (baseline: {})", figure.label, figure.measured_text, figure.baseline_text);
             self.table.add_row(figure.into_table_cells());
         }
+    }
+
+    /// Logs and remembers a benchmark's failure, so that the suite can continue.
+    pub fn record_outcome(&mut self, name: &'static str, outcome: Result<(), BenchError>) {
+        if let Err(error) = outcome {
+            eprintln!("  FAILED: {error}");
+            self.failed_names.push(name);
+        }
+    }
+
+    /// Like [`BenchSuite::finish`], but returns the table in an error if a benchmark has failed.
+    pub fn finish_or_fail(self) -> Result<String, BenchError> {
+        let (failed, table) = (self.failed_names.join(", "), self.finish());
+        if failed.is_empty() {
+            return Ok(table);
+        }
+        Err(BenchError::other(format!("{failed} failed: see FAILED above. The other results are:\n{table}")))
     }
 
     /// Returns the table as Markdown.

@@ -21,6 +21,7 @@ mod load;
 mod machine;
 mod measure;
 mod meridian;
+mod messaging;
 mod ordered;
 mod pace;
 mod plan;
@@ -155,6 +156,10 @@ struct Args {
     /// workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["soak", "history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     scale: Option<f64>,
+    /// Runs the suite for idempotency keys, filters and delivery times instead of the standard benchmarks: lateness,
+    /// filter, idempotency, burst, job-memory and key-memory. A PART below 1 scales the workload down by that factor.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["scale", "soak", "history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    messaging: Option<f64>,
     /// Runs the soak test for MINUTES instead of the standard benchmarks. Its chart is written next to --out, or to
     /// soak.svg.
     #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
@@ -323,6 +328,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
         .or(args.survival)
         .or(args.history)
         .or(args.scale)
+        .or(args.messaging)
         .or(args.soak)
     {
         let report = match (args.groups, args.queues, args.kafka) {
@@ -336,6 +342,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
             _ if args.survival.is_some() => Box::pin(survival::measure(scale, &args.only, dir)).await?,
             _ if args.history.is_some() => Box::pin(history::measure(scale, &args.only, dir)).await?,
             _ if args.scale.is_some() => Box::pin(scale::measure(scale, &args.only, dir)).await?,
+            _ if args.messaging.is_some() => Box::pin(messaging::measure(scale, &args.only, dir)).await?,
             _ if args.soak.is_some() => {
                 let chart_path = args.out.clone().unwrap_or_else(|| "soak".into()).with_extension("svg");
                 Box::pin(soak::measure(scale, dir, &chart_path)).await?
@@ -405,6 +412,7 @@ mod tests {
         assert!(Args::try_parse_from(["x", "--queues", "--groups"]).is_err());
         assert_eq!(parse_args(&["--kafka", "0.1", "--only", "tools"]).kafka, Some(0.1));
         assert!(Args::try_parse_from(["x", "--kafka", "--queues"]).is_err());
+        assert_eq!(parse_args(&["--messaging", "--only", "filter"]).messaging, Some(1.0));
         assert_eq!(parse_args(&["--ordered", "--only", "idle"]).ordered, Some(1.0));
         assert!(Args::try_parse_from(["x", "--ordered", "--soak"]).is_err());
         assert_eq!(parse_args(&["--survival", "0.34", "--only", "failover"]).survival, Some(0.34));

@@ -3,7 +3,7 @@
 //! Times are relative to the start of the load. Publisher and reader run in this process and share one monotonic clock.
 
 use std::sync::LazyLock;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
@@ -127,6 +127,16 @@ impl EventGenerator {
     pub fn key(&self, index: u64) -> Bytes {
         Bytes::from_static(self.keys[(index % KEY_COUNT) as usize].as_bytes())
     }
+}
+
+/// Returns a unique key for event `index`. Like random UUIDs, consecutive keys share no prefix.
+pub fn idempotency_key(index: u64) -> String {
+    // Multiplication by an odd number is a bijection.
+    format!("{:032x}", u128::from(index + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
+}
+
+pub fn time_since_epoch() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 #[cfg(test)]

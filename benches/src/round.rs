@@ -8,7 +8,8 @@ use parking_lot::Mutex;
 
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
-use crate::pace::ValueHeader;
+use crate::latency::Latencies;
+use crate::pace::{ValueHeader, time_since_epoch};
 
 /// Number of queue workers, each with its own connection.
 pub const WORKER_COUNT: usize = 16;
@@ -25,6 +26,8 @@ pub struct QueueDeliveryTracker {
     /// Whether each event has been delivered, indexed by event number.
     is_delivered_by_index: Vec<AtomicBool>,
     ack_progress: Mutex<AckProgress>,
+    /// Time from each event's delivery time to its receipt. `None` if the events have no delivery times.
+    lateness: Option<Mutex<Latencies>>,
 }
 
 #[derive(Debug)]
@@ -42,15 +45,32 @@ impl QueueDeliveryTracker {
             started_at,
             is_delivered_by_index,
             ack_progress: Mutex::new(AckProgress { acked_events: 0, last_ack_at: started_at }),
+            lateness: None,
         }
+    }
+
+    /// Starts a round in which each event's `scheduled_send_time` is its delivery time, counted from the Unix epoch.
+    pub fn with_delivery_times(events: u64) -> Self {
+        Self { lateness: Some(Mutex::new(Latencies::new())), ..Self::new(events) }
+    }
+
+    pub fn lateness(&self) -> Latencies {
+        self.lateness.as_ref().map_or_else(Latencies::new, |lateness| lateness.lock().clone())
     }
 
     /// Records that a worker received an event.
     ///
     /// # Errors
-    /// Fails if the event is a duplicate or not part of this round.
+    /// Fails if the event is early, a duplicate or not part of this round.
     pub fn record_delivery(&self, value: &[u8]) -> Result<(), BenchError> {
-        let event_index = ValueHeader::parse(value).and_then(|stamp| usize::try_from(stamp.index).ok());
+        let header = ValueHeader::parse(value);
+        if let (Some(lateness), Some(ValueHeader { index, scheduled_send_time })) = (&self.lateness, header) {
+            let early_error = || BenchError::other(format!("event {index} came before its delivery time"));
+            lateness
+                .lock()
+                .record(time_since_epoch().checked_sub(scheduled_send_time).ok_or_else(early_error)?);
+        }
+        let event_index = header.and_then(|stamp| usize::try_from(stamp.index).ok());
         let delivered_flag = event_index.and_then(|event_index| self.is_delivered_by_index.get(event_index));
         if delivered_flag.is_some_and(|delivered_flag| !delivered_flag.swap(true, Ordering::Relaxed)) {
             return Ok(());
@@ -90,6 +110,17 @@ impl QueueDeliveryTracker {
 mod tests {
     use super::*;
     use crate::pace::EventGenerator;
+
+    #[test]
+    fn measures_lateness_and_rejects_early_events() {
+        let (round, events) = (QueueDeliveryTracker::with_delivery_times(2), EventGenerator::new(0));
+        let make_value =
+            |index, scheduled_send_time| events.value(ValueHeader { index, scheduled_send_time });
+        let minute = Duration::from_secs(60);
+        round.record_delivery(&make_value(0, time_since_epoch() - minute)).unwrap();
+        assert!(round.record_delivery(&make_value(1, time_since_epoch() + minute)).is_err());
+        assert!((60_000_000..120_000_000).contains(&round.lateness().quantiles().unwrap().max_micros));
+    }
 
     #[test]
     fn rejects_duplicates_and_ends_after_last_ack() {

@@ -29,17 +29,17 @@ const KAFKA_FSYNC: SystemUnderTest = Kafka(KafkaFlushPolicy::EachMessage, KafkaT
 const KAFKA_LZ4: SystemUnderTest = Kafka(KafkaFlushPolicy::Default, KafkaTuning::Compression);
 const KAFKA_TUNED_FOR_LATENCY: SystemUnderTest = Kafka(KafkaFlushPolicy::Default, KafkaTuning::Latency);
 
-const BATCHED_LOAD: PublishLoad = PublishLoad {
+pub const BATCHED_LOAD: PublishLoad = PublishLoad {
     value_source: EventValueSource::RandomWithoutHeader,
     ..PublishLoad::at_full_speed(BatchMode::Batched, None)
 };
-const UNBATCHED_LOAD: PublishLoad = PublishLoad {
+pub const UNBATCHED_LOAD: PublishLoad = PublishLoad {
     batching: BatchMode::OneEventPerMessage,
     max_in_flight: Some(MAX_IN_FLIGHT_EVENTS),
     ..BATCHED_LOAD
 };
 /// The default limit of NATS clients. With 1 KiB events, it is close to what Meridian's client has in flight.
-const NATS_MAX_IN_FLIGHT: usize = 4_000;
+pub const NATS_MAX_IN_FLIGHT: usize = 4_000;
 const BYTES_PER_GIB: u64 = 1 << 30;
 const BACKLOG_EVENTS: u64 = 1_000_000;
 

@@ -10,7 +10,7 @@ mod publisher;
 mod reader;
 mod servers;
 #[cfg(test)]
-mod tests;
+pub mod tests;
 mod worker;
 
 use std::path::{Path, PathBuf};

@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::subject::Subject;
-use async_nats::{Client, ConnectOptions, Event, Message, Subscriber};
+use async_nats::{Client, ConnectOptions, Event, HeaderMap, Message, Subscriber};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use tokio::sync::{mpsc, oneshot};
@@ -17,6 +18,7 @@ use super::api::connect;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
+use crate::pace::idempotency_key;
 
 /// Messages per ack in batched mode. The limit on in-flight messages must be at least twice this value, or the
 /// publisher stalls between acks.
@@ -39,6 +41,7 @@ pub struct Publisher {
     reply_subject_prefix: String,
     mode: AckMode,
     sent_count: u64,
+    has_message_ids: bool,
     tracker: Arc<AckTracker>,
     /// Sends each batched message's scheduled send time to the ack task. Unbatched messages carry it in their reply
     /// subject.
@@ -79,11 +82,17 @@ impl Publisher {
             reply_subject_prefix,
             mode,
             sent_count: 0,
+            has_message_ids: false,
             tracker,
             scheduled_send_time_tx: due_times_tx,
             sent_count_tx,
             ack_task,
         })
+    }
+
+    /// Gives each message a `Nats-Msg-Id`, by which JetStream deduplicates.
+    pub fn enable_message_ids(&mut self) {
+        self.has_message_ids = true;
     }
 
     /// Sends a message, waiting while the client's write queue is full.
@@ -107,8 +116,18 @@ impl Publisher {
                 )
             }
         };
+        let subject = self.subject.clone();
+        if !self.has_message_ids {
+            return self
+                .client
+                .publish_with_reply(subject, reply_subject, value)
+                .await
+                .map_err(to_bench_error);
+        }
+        let mut headers = HeaderMap::new();
+        headers.insert(NATS_MESSAGE_ID, idempotency_key(self.sent_count));
         self.client
-            .publish_with_reply(self.subject.clone(), reply_subject, value)
+            .publish_with_reply_and_headers(subject, reply_subject, headers, value)
             .await
             .map_err(to_bench_error)
     }

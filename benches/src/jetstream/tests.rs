@@ -23,7 +23,7 @@ fn find_nats_server() -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
-fn binary_or_skip(test: &str) -> Option<PathBuf> {
+pub fn binary_or_skip(test: &str) -> Option<PathBuf> {
     let binary = find_nats_server();
     if binary.is_none() {
         let reason = "there is no nats-server; build it by benches/peers/jetstream/fetch.sh";

@@ -13,6 +13,7 @@ use super::Region;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
+use crate::pace::idempotency_key;
 
 /// Number of events that are passed to the ack task together. Passing them one by one costs as much as publishing them.
 const PENDING_EVENTS_PER_CHUNK: usize = 256;
@@ -24,6 +25,8 @@ pub struct SdkPublisher {
     pending_event_chunk: Vec<PendingEvent>,
     ack_task_tx: mpsc::UnboundedSender<Vec<PendingEvent>>,
     ack_task: JoinHandle<()>,
+    /// `None` if events have no idempotency keys.
+    next_key_index: Option<u64>,
 }
 
 /// An event that awaits its ack.
@@ -47,12 +50,28 @@ impl SdkPublisher {
         let publisher = region.client.publisher(stream, options).await?;
         let (ack_task_tx, receiver) = mpsc::unbounded_channel();
         let ack_task = tokio::spawn(receive_acks(receiver, Arc::clone(&tracker)));
-        Ok(Self { publisher, tracker, pending_event_chunk: Vec::new(), ack_task_tx, ack_task })
+        Ok(Self {
+            publisher,
+            tracker,
+            pending_event_chunk: Vec::new(),
+            ack_task_tx,
+            ack_task,
+            next_key_index: None,
+        })
+    }
+
+    pub fn enable_idempotency_keys(&mut self) {
+        self.next_key_index = Some(0);
     }
 
     /// Enqueues one event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, scheduled_at: Duration) -> Result<(), BenchError> {
-        let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
+        let mut event = Event::new(value).with_key(key);
+        if let Some(index) = &mut self.next_key_index {
+            event = event.with_idempotency_key(idempotency_key(*index));
+            *index += 1;
+        }
+        let delivery = self.publisher.send(event).await?;
         self.pending_event_chunk.push(PendingEvent {
             scheduled_at,
             enqueued_at: self.tracker.clock().now(),
@@ -94,7 +113,7 @@ async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<Vec<PendingEvent>>, 
             };
             match result {
                 Ok(Ok(ack)) if ack.duplicate => {
-                    let message = "an event was sent twice: a connection broke, so this is no figure";
+                    let message = "an event was a duplicate: a connection broke, or its key was repeated";
                     return tracker.record_failure(BenchError::other(message));
                 }
                 Ok(Ok(ack)) => acks.push((scheduled_at, enqueued_at + ack.latency)),

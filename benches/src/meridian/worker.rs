@@ -1,10 +1,11 @@
 //! A queue worker on the raw gRPC API. It receives a batch of events and settles them all in one call.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use meridian_sdk::StartFrom;
 use meridian_sdk::v1::settlement::Outcome;
-use meridian_sdk::v1::{QueueSettings, ReceiveRequest, SettleRequest, Settlement, StreamRef};
+use meridian_sdk::v1::{LeasedEvent, QueueSettings, ReceiveRequest, SettleRequest, Settlement, StreamRef};
 
 use super::Region;
 use super::connection::{QueueClient, connect_queue_client};
@@ -16,6 +17,7 @@ pub struct Worker {
     stream: StreamRef,
     queue: String,
     name: String,
+    receive_timeout: Duration,
 }
 
 impl Worker {
@@ -38,9 +40,27 @@ impl Worker {
                 stream: stream.clone(),
                 queue: queue.to_owned(),
                 name: format!("worker-{number}"),
+                receive_timeout: RECEIVE_TIMEOUT,
             });
         }
         Ok(connected_workers)
+    }
+
+    /// Sets the long-poll timeout of [`Worker::run`].
+    pub fn with_receive_timeout(self, receive_timeout: Duration) -> Self {
+        Self { receive_timeout, ..self }
+    }
+
+    pub async fn receive(&mut self, timeout: Duration) -> Result<Vec<LeasedEvent>, BenchError> {
+        let request = ReceiveRequest {
+            stream: Some(self.stream.clone()),
+            group: self.queue.clone(),
+            worker: self.name.clone(),
+            max_events: MAX_EVENTS_PER_RECEIVE as u32,
+            wait_ms: timeout.as_millis() as u64,
+            ..ReceiveRequest::default()
+        };
+        Ok(self.client.receive(request).await?.into_inner().events)
     }
 
     /// Processes events until all events of this benchmark round are acknowledged.
@@ -49,15 +69,7 @@ impl Worker {
     /// Fails if a lease is lost or an event is delivered twice.
     pub async fn run(mut self, round: Arc<QueueDeliveryTracker>) -> Result<Self, BenchError> {
         while round.has_unacked_events()? {
-            let request = ReceiveRequest {
-                stream: Some(self.stream.clone()),
-                group: self.queue.clone(),
-                worker: self.name.clone(),
-                max_events: MAX_EVENTS_PER_RECEIVE as u32,
-                wait_ms: RECEIVE_TIMEOUT.as_millis() as u64,
-                ..ReceiveRequest::default()
-            };
-            let leased_events = self.client.receive(request).await?.into_inner().events;
+            let leased_events = self.receive(self.receive_timeout).await?;
             if leased_events.is_empty() {
                 continue;
             }
@@ -88,8 +100,6 @@ impl Worker {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::ack_tracker::AckTracker;
     use crate::meridian::{MeridianCluster, SdkPublisher};

@@ -32,7 +32,6 @@ const EVENTS_PER_SECOND: f64 = 1_000.0;
 /// A failed benchmark keeps its directory and does not stop the others. The error then includes the table.
 pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Result<String, BenchError> {
     let mut figures = BenchSuite::new(scale, selected_names, BENCHMARK_NAMES, &[], dir.clone()).await?;
-    let mut failed_names = Vec::new();
     for name in figures.selected_names.clone() {
         eprintln!("{name}");
         let (cluster_dir, scale, mut results) = (dir.join(name), figures.scale, Vec::new());
@@ -44,20 +43,13 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
             _ => Box::pin(streams::measure(&bench, scale, &mut results)).await,
         };
         figures.add(results);
-        if let Err(error) = outcome {
-            eprintln!("  FAILED: {error}");
-            failed_names.push(name);
-        }
+        figures.record_outcome(name, outcome);
     }
-    let (table, failed) = (figures.finish(), failed_names.join(", "));
-    if failed.is_empty() {
-        return Ok(table);
-    }
-    Err(BenchError::other(format!("{failed} failed: see FAILED above. The other results are:\n{table}")))
+    figures.finish_or_fail()
 }
 
 /// Starts one node for each of `node_regions`.
-async fn start_cluster(
+pub async fn start_cluster(
     bench: &BenchRunner<'_>,
     node_regions: &[&'static str],
 ) -> Result<MeridianCluster, BenchError> {

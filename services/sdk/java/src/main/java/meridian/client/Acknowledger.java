@@ -13,7 +13,7 @@ import java.util.concurrent.TimeUnit;
  * Completes a publisher's futures in order, on a thread of its own, so that the application's callbacks never stall the network. An event's
  * memory is released after its callbacks, so slow callbacks slow down the senders instead of filling the heap.
  */
-final class Acknowledger implements PublishState.Listener {
+final class Acknowledger implements PublishListener {
   /** Number of failures that the application can still observe later. Further ones are only counted. */
   private static final int MAX_TRACKED_FAILURES = 10_000;
 

@@ -100,7 +100,7 @@ public final class Client implements AutoCloseable {
     AwaitDurableRequest request = AwaitDurableRequest.newBuilder().setStream(cluster.stream(stream)).setRegions(regions).setDeadlineMs(20_000)
         .setPosition(Position.newBuilder().setLane(ack.lane().toProto()).setOffset(ack.offset())).build();
     Position position = cluster.call(method, request).getPosition();
-    return new Ack(ack.lane(), ack.offset(), List.copyOf(position.getRegionsList()), position.getMissingRegions());
+    return Ack.of(ack.lane(), ack.offset(), position, ack.duplicate());
   }
 
   void register(Object child, Runnable close) {

@@ -78,6 +78,7 @@ final class Errors {
     return switch (status.getCode()) {
       // gRPC reports a broken connection with any of these codes, depending on when it breaks.
       case OK, UNAVAILABLE, DEADLINE_EXCEEDED, UNKNOWN, INTERNAL, CANCELLED, RESOURCE_EXHAUSTED -> unreachable(text);
+      case UNIMPLEMENTED -> new MeridianException(Code.UNIMPLEMENTED, MeridianException.FOREIGN, protocol(text).description);
       default -> protocol(text);
     };
   }
@@ -93,6 +94,30 @@ final class Errors {
       return String.valueOf(cause.getMessage()).matches("(?is).*(connection reset|broken pipe).*");
     }
     return status.getCode() != Code.DEADLINE_EXCEEDED;
+  }
+
+  /** Returns true if no node of the region accepts the stream's events. */
+  static boolean excludesRegion(MeridianException error) {
+    return error.details().containsKey("closed") || error.details().containsKey("allowed_regions");
+  }
+
+  /** Returns true if a node's error is not retryable, but leaves it open whether the node stored the events. */
+  static boolean isAmbiguous(MeridianException error) {
+    return error.is("INTERNAL") || error.is("DAMAGED") || error.code == Code.UNKNOWN;
+  }
+
+  static MeridianException asRetryable(MeridianException error) {
+    return new MeridianException(Code.UNAVAILABLE, error.reason(), error.description);
+  }
+
+  static MeridianException tooOld(String feature) {
+    return new MeridianException(Code.FAILED_PRECONDITION, "VERSION_UNSUPPORTED", "the node is too old for " + feature
+        + "; upgrade all nodes to 0.4.0 or later");
+  }
+
+  /** Replaces the error of a node that does not know an RPC. */
+  static MeridianException explainUnimplemented(MeridianException error, String feature) {
+    return error.code == Code.UNIMPLEMENTED && error.is(MeridianException.FOREIGN) ? tooOld(feature) : error;
   }
 
   static MeridianException unreachable(String description) {

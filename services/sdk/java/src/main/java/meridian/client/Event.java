@@ -2,14 +2,20 @@ package meridian.client;
 
 import static java.nio.charset.StandardCharsets.UTF_8;
 
+import com.google.protobuf.ByteString;
+import java.time.Duration;
 import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Objects;
+import java.util.function.Consumer;
 
 /** An event to publish. Strings are encoded as UTF-8. Byte arrays are copied by {@link Publisher#send}, and can then be reused. */
 public final class Event {
   static final int UNSET = -1;
+  static final String DELIVER_AT_HEADER = "meridian-deliver-at";
+  private static final Duration MAX_DELIVERY_DELAY = Duration.ofDays(30);
+  private static final int MAX_IDEMPOTENCY_KEY_BYTES = 256;
   private static final String NULL_VALUE = "the event's value is null; to delete a key, use Event.tombstone";
   private static final Instant MAX_TIME = Instant.ofEpochMilli((1L << 48) - 1);
 
@@ -18,13 +24,20 @@ public final class Event {
   final List<Header> headers;
   final long timeMs;
   final int partition;
+  /** Null if the event has none. */
+  final String idempotencyKey;
 
   Event(byte[] key, byte[] value, List<Header> headers, long timeMs, int partition) {
+    this(key, value, headers, timeMs, partition, null);
+  }
+
+  private Event(byte[] key, byte[] value, List<Header> headers, long timeMs, int partition, String idempotencyKey) {
     this.key = key;
     this.value = value;
     this.headers = headers;
     this.timeMs = timeMs;
     this.partition = partition;
+    this.idempotencyKey = idempotencyKey;
   }
 
   /** Creates an event. Events with the same key stay in order. Events with a null key are spread over the partitions. */
@@ -69,7 +82,7 @@ public final class Event {
     List<Header> all = new ArrayList<>(headers);
     all.add(new Header(name, headerValue));
     Arguments.between("number of headers", all.size(), 0, 1024);
-    return new Event(key, value, all, timeMs, partition);
+    return new Event(key, value, all, timeMs, partition, idempotencyKey);
   }
 
   /** Returns a copy with another text header. */
@@ -79,12 +92,70 @@ public final class Event {
 
   /** Returns a copy with this timestamp, instead of the time at which it is sent. */
   public Event withTime(Instant time) {
-    return new Event(key, value, headers, Arguments.between("event time", time, Instant.EPOCH, MAX_TIME).toEpochMilli(), partition);
+    return new Event(key, value, headers, Arguments.between("event time", time, Instant.EPOCH, MAX_TIME).toEpochMilli(), partition, idempotencyKey);
   }
 
   /** Returns a copy that goes to this partition, regardless of its key. */
   public Event withPartition(int number) {
-    return new Event(key, value, headers, timeMs, Arguments.between("partition", number, 0, Integer.MAX_VALUE));
+    return new Event(key, value, headers, timeMs, Arguments.between("partition", number, 0, Integer.MAX_VALUE), idempotencyKey);
+  }
+
+  /**
+   * Returns a copy with a key of 1 to 256 bytes that identifies it within its stream. Within the stream's idempotency window, a repeat stores
+   * nothing, and its acknowledgement has the first position and {@link Ack#duplicate()}. The same key with other content fails.
+   */
+  public Event withIdempotencyKey(String text) {
+    int bytes = encode(Objects.requireNonNull(text, "the idempotency key is null")).length;
+    Arguments.between("size of the idempotency key", bytes, 1, MAX_IDEMPOTENCY_KEY_BYTES);
+    return new Event(key, value, headers, timeMs, partition, text);
+  }
+
+  /** Returns a copy that work queues do not deliver before this time, which is at most 30 days ahead. Other readers get it at once. */
+  public Event withDeliveryTime(Instant time) {
+    if (Objects.requireNonNull(time, "the delivery time is null").isAfter(Instant.now().plus(MAX_DELIVERY_DELAY))) {
+      throw new IllegalArgumentException("invalid delivery time " + time + ": must be at most 30 days ahead");
+    }
+    List<Header> others = headers.stream().filter(header -> !header.name().equals(DELIVER_AT_HEADER)).toList();
+    return new Event(key, value, others, timeMs, partition, idempotencyKey)
+        .withHeader(DELIVER_AT_HEADER, Long.toString(time.isBefore(Instant.EPOCH) ? 0 : time.toEpochMilli()));
+  }
+
+  boolean hasDeliveryTime() {
+    for (int i = 0; i < headers.size(); i++) {
+      if (headers.get(i).name().equals(DELIVER_AT_HEADER)) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  /** Returns a copy that has a timestamp, and shares no arrays with the application. */
+  Event snapshot() {
+    List<Header> copies = headers.stream().map(header -> new Header(header.name(), copy(header.value()))).toList();
+    return new Event(copy(key), copy(value), copies, timeMs == UNSET ? System.currentTimeMillis() : timeMs, partition, idempotencyKey);
+  }
+
+  private static byte[] copy(byte[] bytes) {
+    return bytes == null ? null : bytes.clone();
+  }
+
+  /** The event must have a timestamp. */
+  meridian.v1.Event toProto() {
+    meridian.v1.Event.Builder proto = meridian.v1.Event.newBuilder().setTimestampMs(timeMs);
+    ifPresent(key, proto::setKey);
+    ifPresent(value, proto::setValue);
+    for (Header header : headers) {
+      meridian.v1.Header.Builder row = meridian.v1.Header.newBuilder().setKey(header.name());
+      ifPresent(header.value(), row::setValue);
+      proto.addHeaders(row);
+    }
+    return (partition == UNSET ? proto : proto.setPartition(partition)).build();
+  }
+
+  static void ifPresent(byte[] bytes, Consumer<ByteString> setter) {
+    if (bytes != null) {
+      setter.accept(ByteString.copyFrom(bytes));
+    }
   }
 
   /** Returns the size that counts towards the stream's limit, in bytes. */

@@ -11,6 +11,8 @@ import io.grpc.inprocess.InProcessChannelBuilder;
 import io.grpc.inprocess.InProcessServerBuilder;
 import java.io.IOException;
 import java.io.UncheckedIOException;
+import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
@@ -19,6 +21,8 @@ import java.util.TreeMap;
 import java.util.concurrent.Callable;
 import java.util.function.BiConsumer;
 import java.util.function.Function;
+import java.util.function.Predicate;
+import meridian.v1.CheckFilterResponse;
 import meridian.v1.CreateStreamResponse;
 import meridian.v1.DeleteStreamResponse;
 import meridian.v1.GetSchemaResponse;
@@ -26,6 +30,7 @@ import meridian.v1.GetStreamResponse;
 import meridian.v1.InitProducerResponse;
 import meridian.v1.ListStreamsResponse;
 import meridian.v1.LookupSchemaResponse;
+import meridian.v1.PublishResponse;
 import meridian.v1.PutQueueResponse;
 import meridian.v1.SchemaDefinition;
 import meridian.v1.SchemaVersion;
@@ -33,6 +38,7 @@ import meridian.v1.Stream;
 import meridian.v1.StreamRef;
 import meridian.v1.SubscribeRequest;
 import meridian.v1.SubscribeResponse;
+import meridian.v1.SubscribeStart;
 import meridian.v1.UpdateStreamResponse;
 import meridian.v1.subset.ErrorInfo;
 import meridian.v1.subset.RpcStatus;
@@ -41,8 +47,9 @@ import meridian.v1.subset.Topology;
 /**
  * An in-memory cluster for unit tests. It provides ordinary {@link Client clients}, so the code under test needs no changes.
  *
- * <p>It has one region. The oldest member of a group gets all partitions. A queue ignores delays, and never expires a lease.
- * Permissions, retention, schema checks and latest-by-key reads are not implemented. Use {@link #trim} to cause a gap.
+ * <p>It has one region. The oldest member of a group gets all partitions. A queue honours delivery times, but ignores its own delays.
+ * Leases and idempotency keys never expire. Permissions, retention, schema checks and latest-by-key reads are not implemented.
+ * Use {@link #trim} to cause a gap.
  */
 public final class FakeBus implements AutoCloseable {
   private final Map<String, FakeStream> streams = new TreeMap<>();
@@ -52,7 +59,9 @@ public final class FakeBus implements AutoCloseable {
   private final List<Client> clients = new ArrayList<>();
   private final Map<String, ServerServiceDefinition.Builder> services = new HashMap<>();
   private final String name = InProcessServerBuilder.generateName();
+  private final Map<String, Predicate<ConsumedEvent>> filters = new HashMap<>(Map.of("", event -> true));
   private final Server server;
+  private Duration clockOffset = Duration.ZERO;
   private long lastId;
 
   /** Creates a cluster without streams. */
@@ -77,12 +86,19 @@ public final class FakeBus implements AutoCloseable {
     unary(Groups.RESET, request -> stream(request.getStream()).reset(request));
     unary(QueueWorker.RECEIVE, request -> {
       FakeStream stream = stream(request.getStream());
-      return stream.queue(request.getGroup()).receive(request, stream::isRetained);
+      FakeQueue queue = stream.queue(request.getGroup());
+      return queue.receive(request, stream::isRetained, predicate(queue.filter), Instant.now().plus(clockOffset));
     });
     unary(QueueWorker.SETTLE, request -> stream(request.getStream()).queue(request.getGroup()).settle(request));
     unary(Queues.PUT, request -> {
-      stream(request.getStream()).queue(request.getGroup()).settings = request.getSettings();
-      return PutQueueResponse.newBuilder().setSettings(request.getSettings()).build();
+      FakeQueue queue = stream(request.getStream()).queue(request.getGroup());
+      queue.settings = request.getSettings();
+      queue.filter = request.hasFilter() ? request.getFilter() : queue.filter;
+      return PutQueueResponse.newBuilder().setSettings(queue.settings).setFilter(queue.filter).build();
+    });
+    unary(Groups.CHECK_FILTER, request -> {
+      predicate(request.getFilter());
+      return CheckFilterResponse.getDefaultInstance();
     });
     unary(Queues.REDRIVE, request -> {
       FakeStream stream = stream(request.getStream());
@@ -99,6 +115,12 @@ public final class FakeBus implements AutoCloseable {
     serve(Sender.PUBLISH, (call, request) -> {
       call.sendMessage(stream(request.getStream()).publish(request));
       subscriptions.values().forEach(Runnable::run);
+    });
+    unary(Sender.PUBLISH_ONCE, request -> {
+      PublishResponse response = PublishResponse.newBuilder()
+          .addAllResults(request.getEventsList().stream().map(stream(request.getStream())::publishOnce).toList()).build();
+      subscriptions.values().forEach(Runnable::run);
+      return response;
     });
     serve(Subscription.SUBSCRIBE, this::subscribe);
     InProcessServerBuilder builder = InProcessServerBuilder.forName(name);
@@ -137,6 +159,20 @@ public final class FakeBus implements AutoCloseable {
     return this;
   }
 
+  /**
+   * Gives a filter expression its meaning, and returns this bus. The bus does not evaluate CEL, and rejects all other expressions. If the
+   * predicate throws, the event counts as one on which the filter cannot be evaluated.
+   */
+  public synchronized FakeBus withFilter(String expression, Predicate<ConsumedEvent> matches) {
+    filters.put(expression, matches);
+    return this;
+  }
+
+  /** Moves the clock that queues compare with delivery times forward. */
+  public synchronized void advanceTime(Duration step) {
+    clockOffset = clockOffset.plus(Arguments.between("step", step, Duration.ZERO, Duration.ofDays(3650)));
+  }
+
   /** Returns the events that a stream has stored, including trimmed ones, in the order of their arrival. */
   public synchronized List<ConsumedEvent> events(String stream) {
     return List.copyOf(stream(StreamRef.newBuilder().setStream(stream).build()).events);
@@ -172,6 +208,14 @@ public final class FakeBus implements AutoCloseable {
     return streams.get(ref.getStream());
   }
 
+  private Predicate<ConsumedEvent> predicate(String filter) {
+    if (!filters.containsKey(filter)) {
+      throw new MeridianException(Status.Code.INVALID_ARGUMENT, "INVALID_ARGUMENT", "the fake bus cannot evaluate the filter " + filter
+          + "; call withFilter with it first");
+    }
+    return filters.get(filter);
+  }
+
   static Metadata trailers(String reason) {
     Metadata trailers = new Metadata();
     trailers.put(Errors.STATUS_DETAILS, RpcStatus.newBuilder().addDetails(RpcStatus.Detail.newBuilder().setTypeUrl(Errors.ERROR_INFO)
@@ -180,8 +224,9 @@ public final class FakeBus implements AutoCloseable {
   }
 
   private void subscribe(ServerCall<SubscribeRequest, SubscribeResponse> call, SubscribeRequest request) {
-    if (request.hasStart()) {
-      subscriptions.put(call, stream(request.getStart().getStream()).subscribe(request.getStart(), call::sendMessage));
+    if (!request.hasCredit()) {
+      SubscribeStart start = request.hasStart() ? request.getStart() : request.getFilteredStart();
+      subscriptions.put(call, stream(start.getStream()).subscribe(start, predicate(start.getFilter()), call::sendMessage));
       subscriptions.get(call).run();
     }
   }

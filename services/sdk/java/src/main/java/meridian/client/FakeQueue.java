@@ -1,13 +1,15 @@
 package meridian.client;
 
 import com.google.protobuf.ByteString;
+import java.time.Instant;
+import java.time.OffsetDateTime;
+import java.time.format.DateTimeParseException;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
-import java.util.function.Consumer;
 import java.util.function.Predicate;
 import java.util.stream.IntStream;
 import meridian.v1.LeasedEvent;
@@ -23,6 +25,7 @@ import meridian.v1.StoredEvent;
 /** A work queue of {@link FakeStream}. It identifies an event by its index in the stream's list of events. */
 final class FakeQueue {
   meridian.v1.QueueSettings settings = QueueSettings.defaults().proto;
+  String filter = "";
   private final List<ConsumedEvent> events;
   private final Map<Integer, Integer> tries = new HashMap<>();
   private final Set<Integer> leased = new HashSet<>();
@@ -34,21 +37,43 @@ final class FakeQueue {
     this.events = events;
   }
 
-  ReceiveResponse receive(ReceiveRequest request, Predicate<ConsumedEvent> isRetained) {
+  ReceiveResponse receive(ReceiveRequest request, Predicate<ConsumedEvent> isRetained, Predicate<ConsumedEvent> matches, Instant now) {
     ReceiveResponse.Builder response = ReceiveResponse.newBuilder().setRegion("fake");
     Set<ByteString> busyKeys = new HashSet<>();
     for (int index = 0; index < events.size() && response.getEventsCount() < request.getMaxEvents(); index++) {
       ConsumedEvent event = events.get(index);
-      if (settled.contains(index) || !isRetained.test(event)) {
+      if (settled.contains(index) || !isRetained.test(event) || !leased.contains(index) && !applyFilter(matches, index)) {
         continue;
       }
       boolean isBehindKey = settings.getOrderedByKey() && event.key() != null && !busyKeys.add(ByteString.copyFrom(event.key()));
-      if (!isBehindKey && leased.add(index)) {
+      if (!isBehindKey && !deliveryTimeOf(event).isAfter(now) && leased.add(index)) {
         response.addEvents(LeasedEvent.newBuilder().setLease(ByteString.copyFromUtf8(Integer.toString(index))).setLeaseMs(settings.getLeaseMs())
             .setTries(tries.merge(index, 1, Integer::sum)).setLane(event.lane().toProto()).setEvent(toProto(event)));
       }
     }
     return response.build();
+  }
+
+  /** Returns true if an event matches, and otherwise settles it. */
+  private boolean applyFilter(Predicate<ConsumedEvent> matches, int index) {
+    try {
+      if (matches.test(events.get(index))) {
+        return true;
+      }
+    } catch (RuntimeException e) {
+      dead.add(index);
+    }
+    settled.add(index);
+    return false;
+  }
+
+  private static Instant deliveryTimeOf(ConsumedEvent event) {
+    String text = event.header(Event.DELIVER_AT_HEADER).map(Header::text).orElse("0");
+    try {
+      return text.matches("\\d{1,18}") ? Instant.ofEpochMilli(Long.parseLong(text)) : OffsetDateTime.parse(text).toInstant();
+    } catch (DateTimeParseException e) {
+      return Instant.EPOCH;
+    }
   }
 
   SettleResponse settle(SettleRequest request) {
@@ -101,19 +126,8 @@ final class FakeQueue {
 
   private static StoredEvent toProto(ConsumedEvent event) {
     StoredEvent.Builder stored = StoredEvent.newBuilder().setOffset(event.offset()).setTimestampMs(event.event.timeMs);
-    ifPresent(event.key(), stored::setKey);
-    ifPresent(event.value(), stored::setValue);
-    for (Header header : event.headers()) {
-      meridian.v1.Header.Builder row = meridian.v1.Header.newBuilder().setKey(header.name());
-      ifPresent(header.value(), row::setValue);
-      stored.addHeaders(row);
-    }
-    return stored.build();
-  }
-
-  private static void ifPresent(byte[] bytes, Consumer<ByteString> setter) {
-    if (bytes != null) {
-      setter.accept(ByteString.copyFrom(bytes));
-    }
+    Event.ifPresent(event.key(), stored::setKey);
+    Event.ifPresent(event.value(), stored::setValue);
+    return stored.addAllHeaders(event.event.toProto().getHeadersList()).build();
   }
 }

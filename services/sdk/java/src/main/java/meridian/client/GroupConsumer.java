@@ -30,6 +30,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
   private final Consumer<List<Integer>> onRevoked;
   private final Consumer<List<Integer>> onLost;
   private final Consumer<GapException> onGap;
+  private final Consumer<FilterFailure> onFilterFailure;
   /** Null if the application has its own handler. */
   private final GapPolicy gapPolicy;
   private final GroupMember member;
@@ -54,6 +55,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     onRevoked = builder.onRevoked;
     onLost = builder.onLost;
     onGap = builder.onGap;
+    onFilterFailure = Objects.requireNonNullElse(builder.onFilterFailure, new FilterFailureLog(template.getStream().getStream()));
     gapPolicy = builder.gapPolicy;
     member = new GroupMember(client.cluster, template, builder.maxHandlingMs, builder.retryTimeoutMs, wakeup);
     state = member.state;
@@ -184,14 +186,19 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
         if (hasChanged) {
           rebalance();
         }
+        FilterFailure failure = null;
         try {
           synchronized (state) {
             event = deliverNext();
             delayMs = subscription == null ? Long.MAX_VALUE : subscription.delayMs();
+            failure = subscription == null ? null : subscription.takeFilterFailure();
           }
         } catch (GapException gap) {
           onGap.accept(gap);
           delayMs = 0;
+        }
+        if (failure != null) {
+          onFilterFailure.accept(failure);
         }
         if (event != null || Time.nowMs() >= deadlineMs) {
           return event;
@@ -275,7 +282,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
       if (!partitions.isEmpty() && closer == null && stoppedAt == null) {
         subscription = new Subscription(client.cluster, SubscribeStart.newBuilder().setStream(template.getStream())
             .setCursor(state.readPosition(partitions).encode()).setCreditBytes(Subscription.DEFAULT_CREDIT_BYTES)
-            .addAllOnlyPartitions(partitions).setAssignedStreamPartitions(state.streamPartitions).build(),
+            .addAllOnlyPartitions(partitions).setAssignedStreamPartitions(state.streamPartitions).setFilter(state.filter).build(),
             member.retryTimeoutMs, false, wakeup);
         subscription.onSkipped = this::passSkipped;
         subscription.stopsAtGap = gapPolicy == GapPolicy.STOP;
@@ -367,15 +374,31 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     private Consumer<List<Integer>> onLost = partitions -> {};
     private Consumer<GapException> onGap = GapPolicy.SKIP::apply;
     private GapPolicy gapPolicy = GapPolicy.SKIP;
+    private Consumer<FilterFailure> onFilterFailure;
 
     Builder(Client client, StreamRef stream, String group) {
       this.client = client;
-      template.setStream(stream).setGroup(group);
+      template.setStream(stream).setGroup(group).setAppliesFilter(true);
     }
 
     /** Sets where a new group starts. The default is the earliest event. */
     public Builder from(Start start) {
       template.setStart(start.position);
+      return this;
+    }
+
+    /**
+     * Delivers only the events that match a CEL expression, such as {@code headers.type == "refund"}. A new group stores it, and an existing
+     * group must have the same one. A member without it uses the group's filter.
+     */
+    public Builder filter(String expression) {
+      template.setFilter(Objects.requireNonNull(expression, "expression"));
+      return this;
+    }
+
+    /** Replaces the warning about events on which the filter cannot be evaluated. The handler runs before the position passes them. */
+    public Builder onFilterFailure(Consumer<FilterFailure> handler) {
+      onFilterFailure = Objects.requireNonNull(handler, "handler");
       return this;
     }
 

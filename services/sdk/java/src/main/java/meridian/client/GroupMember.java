@@ -57,6 +57,7 @@ final class GroupMember {
 
   /** Sends the first heartbeat, which reports a wrong name or a missing permission, and starts the thread for the others. */
   void join() {
+    Groups.checkFilter(cluster, template.getFilter(), Cluster.NO_DEADLINE);
     cluster.retry(this::heartbeat);
     thread.start();
   }

@@ -51,6 +51,8 @@ final class GroupState {
   final long sessionMs;
   long streamId;
   int streamPartitions;
+  /** The group's filter, or an empty string. */
+  String filter = "";
   long generation;
   /** Send time of the last answered heartbeat, or 0 if the member has to join. */
   long renewedMs;
@@ -108,7 +110,8 @@ final class GroupState {
     generation = response.getGeneration();
     Map<Lane, Long> committed = response.getCursor().isEmpty() ? Map.of() : Cursor.decode(response.getCursor()).offsets;
     committed.forEach(this::onCommitted);
-    boolean hasChanged = streamPartitions != response.getStreamPartitions();
+    boolean hasChanged = streamPartitions != response.getStreamPartitions() || !filter.equals(response.getFilter());
+    filter = response.getFilter();
     Map<Integer, Assignment> next = new TreeMap<>();
     for (AssignedPartition row : response.getPartitionsList()) {
       Assignment old = held.get(row.getPartition());

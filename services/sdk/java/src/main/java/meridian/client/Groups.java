@@ -3,6 +3,8 @@ package meridian.client;
 import io.grpc.MethodDescriptor;
 import java.time.Duration;
 import java.util.Objects;
+import meridian.v1.CheckFilterRequest;
+import meridian.v1.CheckFilterResponse;
 import meridian.v1.GetGroupRequest;
 import meridian.v1.GetGroupResponse;
 import meridian.v1.GroupLag;
@@ -15,6 +17,8 @@ public final class Groups {
       Rpc.method("GroupService/GetGroup", GetGroupRequest.getDefaultInstance(), GetGroupResponse.getDefaultInstance());
   static final MethodDescriptor<ResetGroupRequest, ResetGroupResponse> RESET =
       Rpc.method("GroupService/ResetGroup", ResetGroupRequest.getDefaultInstance(), ResetGroupResponse.getDefaultInstance());
+  static final MethodDescriptor<CheckFilterRequest, CheckFilterResponse> CHECK_FILTER =
+      Rpc.method("GroupService/CheckFilter", CheckFilterRequest.getDefaultInstance(), CheckFilterResponse.getDefaultInstance());
 
   /**
    * The events that a group has not processed yet, in all partitions.
@@ -57,6 +61,17 @@ public final class Groups {
         .setTo(to.position).build();
     ResetGroupResponse response = cluster.call(RESET, request, Cluster.deadlineMs(timeoutMs));
     return new ResetResult(response.getAgain(), response.getSkipped());
+  }
+
+  /** Must precede a request that gives a group or queue a filter, because an old node would ignore that filter. It may be null. */
+  static void checkFilter(Cluster cluster, String filter, long deadlineMs) {
+    try {
+      if (filter != null && !filter.isEmpty()) {
+        cluster.call(CHECK_FILTER, CheckFilterRequest.newBuilder().setFilter(filter).build(), deadlineMs);
+      }
+    } catch (MeridianException e) {
+      throw Errors.explainUnimplemented(e, "filters");
+    }
   }
 
   static GetGroupRequest getRequest(Cluster cluster, String stream, String group) {

@@ -1,6 +1,7 @@
 package meridian.client;
 
 import java.util.Arrays;
+import java.util.List;
 import java.util.Objects;
 
 /**
@@ -13,6 +14,10 @@ public record Header(String name, byte[] value) {
   /** Checks that the header has a name. */
   public Header {
     Objects.requireNonNull(name, "the header's name is null");
+  }
+
+  static List<Header> listOf(List<meridian.v1.Header> rows) {
+    return rows.stream().map(row -> new Header(row.getKey(), row.hasValue() ? row.getValue().toByteArray() : null)).toList();
   }
 
   /** Returns the value decoded as UTF-8, or null. */

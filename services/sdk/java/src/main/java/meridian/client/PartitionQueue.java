@@ -25,6 +25,7 @@ final class PartitionQueue {
     boolean isClosed;
     /** True if any event was partitioned by its key. */
     boolean hasKeys;
+    boolean hasDeliveryTimes;
     int sequence;
     /** Number of attempts that may have stored the batch. */
     int tries;

@@ -8,6 +8,9 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.function.LongSupplier;
+import java.util.stream.Stream;
+import meridian.client.IdempotentQueue.Entry;
+import meridian.client.IdempotentQueue.Outcome;
 import meridian.client.PartitionQueue.Batch;
 import meridian.client.PartitionQueue.Session;
 import meridian.v1.Position;
@@ -17,7 +20,8 @@ import meridian.v1.PublishBatchesResponse;
  * The state machine of a publisher: partitioning, batching, and the handling of responses. It performs no I/O.
  *
  * <p>Invariants: each event gets exactly one outcome. No event moves to another partition, stream or region before all requests are
- * answered, so the events of a key stay in order.
+ * answered, so the events of a key stay in order. Events with idempotency keys are sent only while there are no batches, and later events
+ * wait for them.
  */
 final class PublishState {
   /** A deposed leader rejects valid sequence numbers, and a deleted stream may be recreated, so these errors are retried for this long. */
@@ -26,20 +30,14 @@ final class PublishState {
   private static final int MAX_VIOLATIONS = 100;
   private static final int MAX_SPARE_BUFFERS = 64;
 
-  /** Receives outcomes. It must not block. */
-  interface Listener {
-    void onStored(List<Delivery<Ack>> deliveries, Ack first);
-
-    void onFailed(List<Delivery<Ack>> deliveries, PublishException error);
-  }
-
   /** A request. {@code partitions} is the count that mapped its keys, or 0. It has no batch if a new session is needed first. */
   record Attempt(long id, long streamId, int partition, int partitions, int abandonTerm, Session session, Batch batch) {}
 
   /** A pending move to a recreated stream or to another region. */
   private record Switch(int partitions, MeridianException cause, boolean republish) {}
 
-  private final Listener listener;
+  private final PublishListener listener;
+  private final IdempotentQueue idempotent;
   private final LongSupplier clock;
   private final int batchBytes;
   private final List<PartitionQueue> partitions = new ArrayList<>();
@@ -53,7 +51,8 @@ final class PublishState {
   private int scanStart;
   private Session session;
   private long requests;
-  private long pending;
+  /** Number of pending events that are in batches. */
+  private long batched;
   private long progressMs;
   private long lastTickMs;
   private int rejections;
@@ -64,36 +63,43 @@ final class PublishState {
   private MeridianException exclusion;
   private MeridianException failure;
 
-  PublishState(long streamId, int partitionCount, int batchBytes, Listener listener, LongSupplier clock) {
+  PublishState(long streamId, int partitionCount, int batchBytes, PublishListener listener, LongSupplier clock) {
     this.streamId = streamId;
     this.keyPartitions = partitionCount;
     this.batchBytes = batchBytes;
     this.listener = listener;
+    this.idempotent = new IdempotentQueue(listener);
     this.clock = clock;
     grow(partitionCount);
   }
 
-  /** Returns true if no node of the region accepts the stream's events. */
-  static boolean excludesRegion(MeridianException error) {
-    return error.details().containsKey("closed") || error.details().containsKey("allowed_regions");
-  }
-
-  /** Queues an event, and returns true if it started a batch. */
+  /** Queues an event, and returns true if the sender may have a new request. */
   synchronized boolean add(Event event, Delivery<Ack> delivery) {
     if (failure != null) {
       throw new PublishException(failure, false);
     }
-    if (event.partition >= partitions.size()) {
+    // PublishOnce does not report added partitions, so only the node can check the partition of an event with an idempotency key.
+    if (event.partition >= partitions.size() && event.idempotencyKey == null) {
       throw new PublishException(new MeridianException(Code.OUT_OF_RANGE, "NO_SUCH_PARTITION",
           "partition " + event.partition + " does not exist: the stream has " + partitions.size() + ", numbered from 0"), false);
     }
+    if (pending() == 0) {
+      progressMs = clock.getAsLong();
+    }
+    if (event.idempotencyKey == null && idempotent.size() == 0) {
+      return addToBatch(event, delivery);
+    }
+    idempotent.add(event, delivery);
+    return idempotent.size() == 1;
+  }
+
+  /** Returns true if the event started a batch. */
+  private boolean addToBatch(Event event, Delivery<Ack> delivery) {
     delivery.isPinned = event.partition != Event.UNSET;
     if (event.key == null && partitions.get(keylessPartition).openBatch(event.size(), batchBytes) == null) {
       keylessPartition = (keylessPartition + 1) % keyPartitions;
     }
-    if (pending++ == 0) {
-      progressMs = clock.getAsLong();
-    }
+    batched++;
     int partition = delivery.isPinned ? event.partition : event.key == null ? keylessPartition : Hashes.partition(event.key, keyPartitions);
     return append(partitions.get(partition), event, delivery, batchBytes);
   }
@@ -106,12 +112,13 @@ final class PublishState {
     }
     batch.writer.add(event, limit + 64);
     batch.hasKeys |= event.key != null && !delivery.isPinned;
+    batch.hasDeliveryTimes |= event.hasDeliveryTime();
     batch.deliveries.add(delivery);
     return batch.deliveries.size() == 1;
   }
 
   synchronized long pending() {
-    return pending;
+    return batched + idempotent.size();
   }
 
   synchronized long streamId() {
@@ -127,7 +134,45 @@ final class PublishState {
   }
 
   synchronized List<Delivery<Ack>> pendingDeliveries() {
-    return partitions.stream().flatMap(partition -> partition.pending().stream()).flatMap(batch -> batch.deliveries.stream()).toList();
+    return Stream.concat(partitions.stream().flatMap(partition -> partition.pending().stream()).flatMap(batch -> batch.deliveries.stream()),
+        idempotent.deliveries().stream()).toList();
+  }
+
+  /** Returns the events of the next PublishOnce call, or an empty list if none is due. */
+  synchronized List<Entry> startPublishOnce() {
+    return batched == 0 && idempotent.size() > 0 && attempts.isEmpty() ? idempotent.startCall() : List.of();
+  }
+
+  /** Applies the outcomes of that call. Returns the error that holds up its remaining events, or null. Unless it is retryable, it is final. */
+  synchronized MeridianException endPublishOnce(List<Outcome> outcomes) {
+    MeridianException error = idempotent.endCall(outcomes);
+    if (outcomes.stream().anyMatch(outcome -> outcome.error() == null)) {
+      onProgress();
+    }
+    if (error != null && isNewerStream(error)) {
+      onRecreated(error);
+      repartition();
+      error = null;
+    } else if (error != null && (error.is("STREAM_RECREATED") || error.is("STREAM_NOT_FOUND"))) {
+      notFound.onFailure(error, clock.getAsLong());
+      error = notFound.failingMs() < DOUBTFUL_ERROR_RETRY_MS ? Errors.asRetryable(error) : error;
+    } else if (error != null && !error.isLocal()) {
+      error = Errors.isAmbiguous(error) ? Errors.asRetryable(error) : error;
+      recordUnavailability(error);
+    }
+    batchUnblocked();
+    return error;
+  }
+
+  private void batchUnblocked() {
+    for (Entry entry = idempotent.pollUnblocked(); entry != null; entry = idempotent.pollUnblocked()) {
+      if (entry.event.partition < partitions.size()) {
+        addToBatch(entry.event, entry.delivery);
+      } else {
+        listener.onFailed(List.of(entry.delivery), new PublishException(new MeridianException(Code.FAILED_PRECONDITION, "STREAM_RECREATED",
+            "the stream was recreated without partition " + entry.event.partition), false));
+      }
+    }
   }
 
   /** Returns the next request, or null if none is due. */
@@ -169,7 +214,7 @@ final class PublishState {
     // Time during which the process was suspended does not count.
     progressMs = Math.min(nowMs, progressMs + Math.max(nowMs - Math.max(lastTickMs, progressMs) - Retry.MAX_STEP_MS, 0));
     lastTickMs = nowMs;
-    if (pending == 0 || nowMs - progressMs < timeoutMs) {
+    if (pending() == 0 || nowMs - progressMs < timeoutMs) {
       return false;
     }
     failPending(Errors.unreachable("no event was acknowledged for " + timeoutMs + " ms" + lastErrorNote()));
@@ -210,7 +255,7 @@ final class PublishState {
     if (attempt == null) {
       throw Errors.protocol("received a response to unknown request " + response.getRequestId());
     }
-    MeridianException error = response.hasError() ? Errors.of(response.getError()) : null;
+    MeridianException error = response.hasError() ? explainRejection(Errors.of(response.getError()), attempt.batch()) : null;
     if (pendingSwitch == null && (error == null || !error.is("STREAM_RECREATED"))) {
       // The partition's leader may know a higher count than the responding node.
       grow(Math.max(response.getPartitions(), error != null && error.is("PARTITIONS_CHANGED") ? (int) error.number("partitions") : 0));
@@ -233,43 +278,64 @@ final class PublishState {
     repartition();
   }
 
-  private void onStored(PartitionQueue partition, Batch batch, Position first) {
+  /** An old node does not know the field for a batch with delivery times, and so finds the request's batch malformed. */
+  private static MeridianException explainRejection(MeridianException error, Batch batch) {
+    return batch.hasDeliveryTimes && error.is("BAD_BATCH") && error.number("event_index") < 0
+        ? new MeridianException(error, "; the node may be too old for delivery times, which need release 0.4.0") : error;
+  }
+
+  private void onProgress() {
     progressMs = clock.getAsLong();
     lastError = null;
     unavailableSinceMs = null;
     rejections = 0;
     notFound.reset();
+  }
+
+  private void recordUnavailability(MeridianException error) {
+    if (unavailableSinceMs == null && error.isRetryable() && !error.is("QUOTA_EXCEEDED") && !error.is("UNAUTHENTICATED")) {
+      unavailableSinceMs = clock.getAsLong();
+    }
+  }
+
+  private boolean isNewerStream(MeridianException error) {
+    return error.is("STREAM_RECREATED") && error.number("stream_id") > streamId && error.number("partitions") > 0;
+  }
+
+  private void onRecreated(MeridianException error) {
+    streamId = error.number("stream_id");
+    startSwitch((int) error.number("partitions"), error, false);
+  }
+
+  private void onStored(PartitionQueue partition, Batch batch, Position first) {
+    onProgress();
     partition.onStored(batch);
-    pending -= batch.deliveries.size();
+    batched -= batch.deliveries.size();
     if (spareBuffers.size() < MAX_SPARE_BUFFERS && batch.writer.buffer().length <= batchBytes + 64) {
       spareBuffers.push(batch.writer.buffer());
     }
-    Lane lane = Lane.of(first.getLane());
-    listener.onStored(batch.deliveries, new Ack(lane, first.getOffset(), List.copyOf(first.getRegionsList()), first.getMissingRegions()));
+    listener.onStored(batch.deliveries, Ack.of(first, false));
   }
 
   private void onRejected(PartitionQueue partition, Batch batch, MeridianException error) {
     long nowMs = clock.getAsLong();
     lastError = error;
-    if (error.isRetryable() && !excludesRegion(error)) {
+    if (error.isRetryable() && !Errors.excludesRegion(error)) {
       rejections += error.is("QUOTA_EXCEEDED") ? 0 : 1;
-      if (unavailableSinceMs == null && !error.is("QUOTA_EXCEEDED")) {
-        unavailableSinceMs = nowMs;
-      }
+      recordUnavailability(error);
       partition.sequenceErrors.reset();
       retryLater(partition, error);
       return;
     }
     // Unless the error is ambiguous, this attempt stored nothing.
-    batch.tries -= error.is("INTERNAL") || error.is("DAMAGED") || error.code == Code.UNKNOWN ? 0 : 1;
-    if (excludesRegion(error)) {
+    batch.tries -= Errors.isAmbiguous(error) ? 0 : 1;
+    if (Errors.excludesRegion(error)) {
       // With this detail, the shard's leader confirms that no attempt stored the batch.
       batch.tries = error.details().containsKey("closed") ? 0 : batch.tries;
       exclusion = error;
       partitions.forEach(each -> each.pauseUntil(nowMs + Math.max(error.retryAfter().toMillis(), 50)));
-    } else if (error.is("STREAM_RECREATED") && error.number("stream_id") > streamId && error.number("partitions") > 0) {
-      streamId = error.number("stream_id");
-      startSwitch((int) error.number("partitions"), error, false);
+    } else if (isNewerStream(error)) {
+      onRecreated(error);
     } else if (error.is("STREAM_RECREATED") || error.is("STREAM_NOT_FOUND")) {
       notFound.onFailure(error, nowMs);
       retryLater(partition, error);
@@ -351,6 +417,10 @@ final class PublishState {
   synchronized void failOver(MeridianException cause, boolean republish) {
     startSwitch(partitions.size(), cause, republish);
     repartition();
+    if (!republish) {
+      idempotent.failInDoubt(cause);
+      batchUnblocked();
+    }
   }
 
   private void startSwitch(int partitionCount, MeridianException cause, boolean republish) {
@@ -402,6 +472,7 @@ final class PublishState {
     for (PartitionQueue partition : partitions) {
       partition.takeAll(clock.getAsLong()).forEach(batch -> fail(batch.deliveries, error, batch.tries > 0 && !batch.mustMove));
     }
+    idempotent.failAll(error);
     repartition();
   }
 
@@ -415,7 +486,7 @@ final class PublishState {
   }
 
   private void fail(List<Delivery<Ack>> deliveries, PublishException error) {
-    pending -= deliveries.size();
+    batched -= deliveries.size();
     listener.onFailed(deliveries, error);
   }
 }

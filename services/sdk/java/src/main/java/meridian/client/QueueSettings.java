@@ -9,14 +9,26 @@ public final class QueueSettings {
   private static final Duration MAX_DELAY = Duration.ofMinutes(15);
 
   final meridian.v1.QueueSettings proto;
+  /** Null keeps the filter of an existing queue, and an empty string removes it. */
+  final String filter;
 
-  QueueSettings(meridian.v1.QueueSettings.Builder proto) {
-    this.proto = proto.build();
+  private QueueSettings(meridian.v1.QueueSettings proto, String filter) {
+    this.proto = proto;
+    this.filter = filter;
+  }
+
+  /** Returns the settings that a node has reported. */
+  static QueueSettings of(meridian.v1.QueueSettings proto, String filter) {
+    return new QueueSettings(proto, filter.isEmpty() ? null : filter);
+  }
+
+  private QueueSettings with(meridian.v1.QueueSettings.Builder changed) {
+    return new QueueSettings(changed.build(), filter);
   }
 
   /** Returns the settings with which a worker creates a missing queue. */
   public static QueueSettings defaults() {
-    return new QueueSettings(meridian.v1.QueueSettings.newBuilder().setLeaseMs(30_000).setMaxTries(5).setRetryAfterMs(1000));
+    return new QueueSettings(meridian.v1.QueueSettings.newBuilder().setLeaseMs(30_000).setMaxTries(5).setRetryAfterMs(1000).build(), null);
   }
 
   public Duration lease() {
@@ -44,39 +56,51 @@ public final class QueueSettings {
     return Optional.of(proto.getDeadLetters()).filter(name -> !name.isEmpty());
   }
 
+  public Optional<String> filter() {
+    return Optional.ofNullable(filter).filter(expression -> !expression.isEmpty());
+  }
+
   /** Sets how long the events of a crashed worker wait before they are delivered again. The default is 30 s. */
   public QueueSettings withLease(Duration lease) {
-    return new QueueSettings(proto.toBuilder().setLeaseMs(Arguments.between("lease", lease, Duration.ofSeconds(1), Duration.ofHours(12)).toMillis()));
+    return with(proto.toBuilder().setLeaseMs(Arguments.between("lease", lease, Duration.ofSeconds(1), Duration.ofHours(12)).toMillis()));
   }
 
   /** Sets the number of attempts after which an event moves to the dead-letter queue. The default is 5. */
   public QueueSettings withMaxTries(int tries) {
-    return new QueueSettings(proto.toBuilder().setMaxTries(Arguments.between("maxTries", tries, 1, 1000)));
+    return with(proto.toBuilder().setMaxTries(Arguments.between("maxTries", tries, 1, 1000)));
   }
 
   /** Sets the delay before the first retry, which doubles with each further one up to 15 minutes. The default is 1 s. */
   public QueueSettings withRetryDelay(Duration delay) {
-    return new QueueSettings(proto.toBuilder().setRetryAfterMs(Arguments.between("retryDelay", delay, Duration.ofMillis(1), MAX_DELAY).toMillis()));
+    return with(proto.toBuilder().setRetryAfterMs(Arguments.between("retryDelay", delay, Duration.ofMillis(1), MAX_DELAY).toMillis()));
   }
 
   /** Sets the delay between storing an event and its first delivery, which is at most 15 minutes. */
   public QueueSettings withDeliveryDelay(Duration delay) {
-    return new QueueSettings(proto.toBuilder().setDelayMs(Arguments.between("deliveryDelay", delay, Duration.ZERO, MAX_DELAY).toMillis()));
+    return with(proto.toBuilder().setDelayMs(Arguments.between("deliveryDelay", delay, Duration.ZERO, MAX_DELAY).toMillis()));
   }
 
   /** If true, events with the same key are delivered one at a time and in order. */
   public QueueSettings withOrderedByKey(boolean isOrdered) {
-    return new QueueSettings(proto.toBuilder().setOrderedByKey(isOrdered));
+    return with(proto.toBuilder().setOrderedByKey(isOrdered));
   }
 
   /** Sets the stream that receives failed events, which is created if necessary. The default is {@code STREAM.QUEUE.dead}. */
   public QueueSettings withDeadLetterStream(String name) {
-    return new QueueSettings(proto.toBuilder().setDeadLetters(Objects.requireNonNull(name, "name")));
+    return with(proto.toBuilder().setDeadLetters(Objects.requireNonNull(name, "name")));
+  }
+
+  /**
+   * Delivers only the events that match a CEL expression. An event on which it cannot be evaluated moves to the dead-letter queue. An empty
+   * string removes the filter. By default, an existing queue keeps its filter.
+   */
+  public QueueSettings withFilter(String expression) {
+    return new QueueSettings(proto, Objects.requireNonNull(expression, "expression"));
   }
 
   @Override
   public boolean equals(Object other) {
-    return other instanceof QueueSettings settings && proto.equals(settings.proto);
+    return other instanceof QueueSettings settings && proto.equals(settings.proto) && filter().equals(settings.filter());
   }
 
   @Override
@@ -87,6 +111,7 @@ public final class QueueSettings {
   @Override
   public String toString() {
     return "QueueSettings[lease=" + lease() + ", maxTries=" + maxTries() + ", retryDelay=" + retryDelay() + ", deliveryDelay=" + deliveryDelay()
-        + ", orderedByKey=" + isOrderedByKey() + deadLetterStream().map(name -> ", deadLetterStream=" + name).orElse("") + "]";
+        + ", orderedByKey=" + isOrderedByKey() + deadLetterStream().map(name -> ", deadLetterStream=" + name).orElse("")
+        + filter().map(expression -> ", filter=" + expression).orElse("") + "]";
   }
 }

@@ -151,8 +151,7 @@ public final class QueueWorker implements AutoCloseable {
   private Settlement.Builder handle(EventHandler handler, Job job) {
     LeasedEvent leased = job.leased;
     StoredEvent stored = leased.getEvent();
-    List<Header> headers = stored.getHeadersList().stream()
-        .map(header -> new Header(header.getKey(), header.hasValue() ? header.getValue().toByteArray() : null)).toList();
+    List<Header> headers = Header.listOf(stored.getHeadersList());
     ConsumedEvent event = new ConsumedEvent(new Event(stored.hasKey() ? stored.getKey().toByteArray() : null,
         stored.hasValue() ? stored.getValue().toByteArray() : null, headers, stored.getTimestampMs(), Event.UNSET),
         Lane.of(leased.getLane()), stored.getOffset(), ConsumedEvent.NO_STREAM_OFFSET, leased.getHlc(), leased.getTries(), leased.getTries() > 1);

@@ -42,25 +42,28 @@ public final class Queues {
   /** Returns a queue's settings, and creates it with these if it is missing. Unlike {@link #put}, it keeps an operator's changes. */
   public QueueSettings ensure(String stream, String queue, QueueSettings settings) {
     long deadlineMs = Cluster.deadlineMs(timeoutMs);
+    Groups.checkFilter(cluster, settings.filter, deadlineMs);
     // Both calls go to the same node, because a queue that is missing in one region may exist in another.
     return cluster.onAnyNode(deadlineMs, node -> {
       try {
         Group group = cluster.attempt(node, Groups.GET, Groups.getRequest(cluster, stream, queue), deadlineMs).getGroup();
         if (group.hasQueue()) {
-          return new QueueSettings(group.getQueue().toBuilder());
+          return QueueSettings.of(group.getQueue(), group.getFilter());
         }
       } catch (MeridianException e) {
         if (!e.is("GROUP_NOT_FOUND")) {
           throw e;
         }
       }
-      return new QueueSettings(cluster.attempt(node, PUT, putRequest(stream, queue, settings), deadlineMs).getSettings().toBuilder());
+      return settingsOf(cluster.attempt(node, PUT, putRequest(stream, queue, settings), deadlineMs));
     });
   }
 
   /** Creates a queue or replaces all its settings, and returns the settings in effect. An existing queue keeps its position. */
   public QueueSettings put(String stream, String queue, QueueSettings settings) {
-    return new QueueSettings(cluster.call(PUT, putRequest(stream, queue, settings), Cluster.deadlineMs(timeoutMs)).getSettings().toBuilder());
+    long deadlineMs = Cluster.deadlineMs(timeoutMs);
+    Groups.checkFilter(cluster, settings.filter, deadlineMs);
+    return settingsOf(cluster.call(PUT, putRequest(stream, queue, settings), deadlineMs));
   }
 
   /** Returns all dead letters to the queue, so that they are tried again. */
@@ -82,7 +85,12 @@ public final class Queues {
   }
 
   private PutQueueRequest putRequest(String stream, String queue, QueueSettings settings) {
-    return PutQueueRequest.newBuilder().setStream(cluster.stream(stream)).setGroup(Objects.requireNonNull(queue, "queue"))
-        .setSettings(settings.proto).build();
+    PutQueueRequest.Builder request = PutQueueRequest.newBuilder().setStream(cluster.stream(stream)).setGroup(Objects.requireNonNull(queue, "queue"))
+        .setSettings(settings.proto);
+    return (settings.filter == null ? request : request.setFilter(settings.filter)).build();
+  }
+
+  private static QueueSettings settingsOf(PutQueueResponse response) {
+    return QueueSettings.of(response.getSettings(), response.getFilter());
   }
 }

@@ -32,6 +32,12 @@ final class Retry {
     return failingMs;
   }
 
+  /** Restarts the elapsed time, but not the backoff. */
+  void restartClock(long nowMs) {
+    failingMs = 0;
+    lastFailureMs = nowMs;
+  }
+
   void reset() {
     failures = 0;
     failingMs = 0;

@@ -1,10 +1,14 @@
 package meridian.client;
 
+import com.google.protobuf.ByteString;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status.Code;
 import java.time.Duration;
+import java.util.Collections;
 import java.util.List;
 import java.util.Map;
+import meridian.client.IdempotentQueue.Entry;
+import meridian.client.IdempotentQueue.Outcome;
 import meridian.client.Nodes.Node;
 import meridian.client.PublishState.Attempt;
 import meridian.v1.GetStreamRequest;
@@ -12,6 +16,8 @@ import meridian.v1.InitProducerRequest;
 import meridian.v1.InitProducerResponse;
 import meridian.v1.PublishBatchesRequest;
 import meridian.v1.PublishBatchesResponse;
+import meridian.v1.PublishOnceRequest;
+import meridian.v1.PublishResponse;
 import meridian.v1.Stream;
 import meridian.v1.StreamRegion;
 import meridian.v1.subset.Topology;
@@ -20,6 +26,8 @@ import meridian.v1.subset.Topology;
 final class Sender implements Runnable {
   static final MethodDescriptor<PublishBatchesRequest, PublishBatchesResponse> PUBLISH =
       Rpc.method("EventService/PublishBatches", PublishBatchesRequest.getDefaultInstance(), PublishBatchesResponse.getDefaultInstance());
+  static final MethodDescriptor<PublishOnceRequest, PublishResponse> PUBLISH_ONCE =
+      Rpc.method("EventService/PublishOnce", PublishOnceRequest.getDefaultInstance(), PublishResponse.getDefaultInstance());
   static final MethodDescriptor<InitProducerRequest, InitProducerResponse> INIT_PRODUCER =
       Rpc.method("EventService/InitProducer", InitProducerRequest.getDefaultInstance(), InitProducerResponse.getDefaultInstance());
   /** Time without a response from the region before the publisher fails over. */
@@ -27,6 +35,8 @@ final class Sender implements Runnable {
   /** The same, if no event can fail or be duplicated. */
   private static final long LOSSLESS_FAILOVER_MS = 2000;
   private static final long TICK_MS = 1000;
+  /** Exceeds the 30 s for which a node may wait for other regions. */
+  private static final long PUBLISH_ONCE_TIMEOUT_MS = 40_000;
 
   /** The settings of a publisher. {@code template} has the fields that are the same in every request. */
   record Options(PublishBatchesRequest template, Compression compression, long timeoutMs, boolean repeatElsewhere, Stream initialStream) {}
@@ -97,21 +107,75 @@ final class Sender implements Runnable {
         // A call that can send copies the request at once, so a batch's buffer can be reused after its acknowledgement.
         boolean canSend = call.canSend();
         Attempt attempt = canSend ? state.next() : null;
-        if (attempt == null) {
+        List<Entry> idempotent = canSend && attempt == null ? state.startPublishOnce() : List.of();
+        if (!idempotent.isEmpty()) {
+          publishOnce(node, connection, idempotent);
+        } else if (attempt == null) {
           wakeup.await(canSend ? Math.min(state.delayMs(), TICK_MS) : TICK_MS);
         } else if (attempt.batch() == null) {
           InitProducerResponse producer = cluster.attempt(node, INIT_PRODUCER, InitProducerRequest.newBuilder().setTenant(cluster.tenant).build());
           state.onSession(producer.getId(), producer.getEpoch());
         } else {
-          call.send(options.template().toBuilder().setRequestId(attempt.id()).setStreamId(attempt.streamId())
-              .setAbandonTerm(attempt.abandonTerm())
-              .setPartition(attempt.partition()).setPartitions(attempt.partitions()).setBatch(attempt.batch().writer.encode(
-                  options.compression(), attempt.session().id(), attempt.session().epoch(), attempt.batch().sequence)).build());
+          call.send(requestOf(attempt));
         }
       }
     } finally {
       call.cancel();
       connection.close();
+    }
+  }
+
+  private PublishBatchesRequest requestOf(Attempt attempt) {
+    PublishBatchesRequest.Builder request = options.template().toBuilder().setRequestId(attempt.id()).setStreamId(attempt.streamId())
+        .setAbandonTerm(attempt.abandonTerm()).setPartition(attempt.partition()).setPartitions(attempt.partitions());
+    ByteString batch = attempt.batch().writer.encode(options.compression(), attempt.session().id(), attempt.session().epoch(),
+        attempt.batch().sequence);
+    return (attempt.batch().hasDeliveryTimes ? request.setBatchWithDeliveryTimes(batch) : request.setBatch(batch)).build();
+  }
+
+  /** Makes one PublishOnce call. Throws if events remain that need a backoff, another node or another region. */
+  private void publishOnce(Node node, Connection connection, List<Entry> events) {
+    PublishBatchesRequest template = options.template();
+    PublishOnceRequest.Builder request = PublishOnceRequest.newBuilder().setStream(template.getStream()).setStreamId(state.streamId())
+        .setDeadlineMs(template.getDeadlineMs()).addAllEvents(events.stream().map(Entry::toProto).toList());
+    if (template.hasDurability()) {
+      request.setDurability(template.getDurability());
+    }
+    var call = connection.unary(PUBLISH_ONCE, request.build(), PUBLISH_ONCE_TIMEOUT_MS, wakeup);
+    try {
+      for (; !call.done.isDone(); wakeup.await(TICK_MS)) {
+        if (state.checkProgress(options.timeoutMs())) {
+          throw Errors.unreachable(node.endpoint + " made no progress");
+        }
+      }
+    } finally {
+      call.cancel();
+    }
+    MeridianException error = state.endPublishOnce(outcomesOf(call, events.size()));
+    if (error == null) {
+      retry.reset();
+      return;
+    }
+    // As with a rejected batch, a region that responds and has a quorum is not lost.
+    if (!error.isLocal() && !error.is("NOT_READY")) {
+      retry.restartClock(Time.nowMs());
+    }
+    if (call.hasResponse && error.isRetryable()) {
+      cluster.nodes.onFailure(node, error);
+    }
+    throw error;
+  }
+
+  /** If the call has failed as a whole, its error is the outcome of all events. */
+  private static List<Outcome> outcomesOf(Connection.Call<PublishOnceRequest, PublishResponse> call, int events) {
+    try {
+      PublishResponse response = call.poll();
+      if (response.getResultsCount() != events) {
+        throw Errors.protocol("the response has " + response.getResultsCount() + " results for " + events + " events");
+      }
+      return response.getResultsList().stream().map(Outcome::of).toList();
+    } catch (MeridianException e) {
+      return Collections.nCopies(events, new Outcome(null, Errors.explainUnimplemented(e, "idempotency keys")));
     }
   }
 
@@ -123,7 +187,7 @@ final class Sender implements Runnable {
     long resumeAtMs = Time.nowMs() + retry.onFailure(error, Time.nowMs());
     // Waiting for a token is not an outage of the region.
     long outageMs = error.isRetryable() && !error.is("UNAUTHENTICATED") ? retry.failingMs() : 0;
-    boolean isLost = PublishState.excludesRegion(error) || outageMs >= FAILOVER_MS;
+    boolean isLost = Errors.excludesRegion(error) || outageMs >= FAILOVER_MS;
     boolean leavesEarly = outageMs >= LOSSLESS_FAILOVER_MS && !error.is("QUOTA_EXCEEDED")
         && deduplicatesAcrossRegions(options.initialStream());
     if (region != null && (isLost || leavesEarly || isCutOffFromHome())) {

@@ -19,11 +19,13 @@ public final class StreamConsumer implements Iterable<ConsumedEvent>, AutoClosea
   /** Also the lock, which is not held while the reading thread waits or runs application code. */
   private final Subscription subscription;
   private final Consumer<GapException> onGap;
+  private final Consumer<FilterFailure> onFilterFailure;
   private volatile boolean isClosed;
 
   private StreamConsumer(Builder builder) {
     client = builder.client;
     onGap = builder.onGap;
+    onFilterFailure = Objects.requireNonNullElse(builder.onFilterFailure, new FilterFailureLog(builder.request.getStream().getStream()));
     subscription = new Subscription(client.cluster, builder.request(), builder.timeoutMs, builder.untilCaughtUp, wakeup);
     subscription.stopsAtGap = builder.stopsAtGap;
   }
@@ -70,6 +72,7 @@ public final class StreamConsumer implements Iterable<ConsumedEvent>, AutoClosea
     long deadlineMs = 0;
     while (!Thread.currentThread().isInterrupted()) {
       long delayMs;
+      FilterFailure failure;
       try {
         synchronized (subscription) {
           ConsumedEvent event = isClosed ? null : subscription.poll();
@@ -77,10 +80,14 @@ public final class StreamConsumer implements Iterable<ConsumedEvent>, AutoClosea
             return event;
           }
           delayMs = subscription.delayMs();
+          failure = subscription.takeFilterFailure();
         }
       } catch (GapException gap) {
         onGap.accept(gap);
         continue;
+      }
+      if (failure != null) {
+        onFilterFailure.accept(failure);
       }
       deadlineMs = deadlineMs == 0 ? EventIterator.deadlineMs(timeout) : deadlineMs;
       if (Time.nowMs() >= deadlineMs) {
@@ -116,6 +123,7 @@ public final class StreamConsumer implements Iterable<ConsumedEvent>, AutoClosea
     private boolean untilCaughtUp;
     private Consumer<GapException> onGap = GapPolicy.REPORT::apply;
     private boolean stopsAtGap;
+    private Consumer<FilterFailure> onFilterFailure;
 
     Builder(Client client, StreamRef stream) {
       this.client = client;
@@ -137,6 +145,18 @@ public final class StreamConsumer implements Iterable<ConsumedEvent>, AutoClosea
     /** Delivers only the latest stored event of each key, and then new events. A null value deletes its key. */
     public Builder latestByKey() {
       request.setLatestByKey(true);
+      return this;
+    }
+
+    /** Delivers only the events that match a CEL expression, such as {@code headers.type == "refund"}. A cursor does not record it. */
+    public Builder filter(String expression) {
+      request.setFilter(Objects.requireNonNull(expression, "expression"));
+      return this;
+    }
+
+    /** Replaces the warning about events on which the filter cannot be evaluated. The handler runs before the position passes them. */
+    public Builder onFilterFailure(Consumer<FilterFailure> handler) {
+      onFilterFailure = Objects.requireNonNull(handler, "handler");
       return this;
     }
 

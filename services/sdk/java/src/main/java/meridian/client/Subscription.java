@@ -30,7 +30,7 @@ final class Subscription {
   private static final long RECREATE_TIMEOUT_MS = 2000;
   private static final long ZONE_POLL_MS = 10;
 
-  /** Receives a lane's position after offsets that have no event to return, such as transaction markers and aborted events. */
+  /** Receives a lane's position after offsets that have no event to return, such as transaction markers and filtered events. */
   ObjLongConsumer<Lane> onSkipped = (key, position) -> {};
   /** If true, the position stays before the first gap, and every poll throws it. */
   boolean stopsAtGap;
@@ -45,6 +45,8 @@ final class Subscription {
   private long streamId;
   private long initialPurgeGeneration;
   private GapException stoppedAt;
+  /** A report that the application has yet to get. No further message is processed until then. */
+  private FilterFailure filterFailure;
   private boolean isCaughtUp;
   private int stalledTransactions;
   private long resumeAtMs;
@@ -83,7 +85,14 @@ final class Subscription {
 
   /** Returns how long to wait for {@code onEvent} after {@link #poll} returned null. */
   long delayMs() {
-    return call == null ? resumeAtMs - Time.nowMs() : Long.MAX_VALUE;
+    return filterFailure != null ? 0 : call == null ? resumeAtMs - Time.nowMs() : Long.MAX_VALUE;
+  }
+
+  /** Returns the report at which {@link #poll} has stopped, or null. */
+  FilterFailure takeFilterFailure() {
+    FilterFailure taken = filterFailure;
+    filterFailure = null;
+    return taken;
   }
 
   /** Returns the next event, or null if none has arrived. It can be called again after any exception. */
@@ -92,7 +101,7 @@ final class Subscription {
       throw stoppedAt;
     }
     try {
-      while (!isFinished()) {
+      while (!isFinished() && filterFailure == null) {
         while (events != null && events.remaining() > 0) {
           Event event = events.next();
           long offset = batch.getBaseOffset() + events.offsetDelta();
@@ -166,7 +175,8 @@ final class Subscription {
     mayMoveToZone = zoneNode == null && !start.getLatestByKey();
     connection = cluster.connect(node);
     call = connection.stream(SUBSCRIBE, onEvent);
-    call.send(SubscribeRequest.newBuilder().setStart(request).build());
+    SubscribeRequest.Builder message = SubscribeRequest.newBuilder();
+    call.send((start.getFilter().isEmpty() ? message.setStart(request) : message.setFilteredStart(request)).build());
     usedCredit = 0;
   }
 
@@ -178,6 +188,10 @@ final class Subscription {
       retry.reset();
     }
     disconnect();
+    // An old node does not know filtered_start, so the first message seems empty to it.
+    if (!start.getFilter().isEmpty() && error.is("INVALID_ARGUMENT") && error.description.startsWith("the first message of")) {
+      throw Errors.tooOld("filters");
+    }
     resumeAtMs = Time.nowMs() + retry.onFailure(error, Time.nowMs());
     boolean mayReappear = error.is("STREAM_NOT_FOUND") && streamId != 0 && retry.failingMs() < RECREATE_TIMEOUT_MS;
     if (!error.isRetryable() && !error.is("DAMAGED") && !mayReappear || retry.failingMs() >= timeoutMs) {
@@ -191,6 +205,9 @@ final class Subscription {
   private void handle(SubscribeResponse response) {
     switch (response.getResponseCase()) {
       case STARTED -> {
+        if (!start.getFilter().isEmpty() && !response.getStarted().getFiltered()) {
+          throw Errors.tooOld("filters");
+        }
         initialPurgeGeneration = response.getStarted().getInitialPurgeGeneration();
         if (streamId == 0 || response.getStarted().getCursorTranslated()) {
           adopt(Cursor.decode(response.getStarted().getCursor()));
@@ -200,6 +217,8 @@ final class Subscription {
       case SKIPPED -> skip(response.getSkipped());
       case GAP -> onGap(response.getGap());
       case MARK -> onMark(response.getMark());
+      case FILTER_FAILURE -> filterFailure = new FilterFailure(Lane.of(response.getFilterFailure().getLane()),
+          List.copyOf(response.getFilterFailure().getOffsetsList()), response.getFilterFailure().getReason());
       default -> {
         // Newer nodes may send other messages.
       }

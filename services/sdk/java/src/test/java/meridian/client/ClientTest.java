@@ -14,6 +14,7 @@ import io.opentelemetry.api.trace.TraceState;
 import io.opentelemetry.context.Scope;
 import java.io.IOException;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
@@ -30,10 +31,13 @@ import org.junit.jupiter.api.function.Executable;
 
 /** The public API and bad input, on FakeBus. LiveTest runs the same tests on a real node. */
 class ClientTest {
+  private static final String FILTER = "int(headers.n) > 1";
+
   final String stream = "test-" + UUID.randomUUID();
   Client client;
   Publisher publisher;
-  private final FakeBus bus = new FakeBus();
+  private final FakeBus bus = new FakeBus().withFilter("true", event -> true)
+      .withFilter(FILTER, event -> Integer.parseInt(event.header("n").orElseThrow().text()) > 1);
 
   Client connect() {
     return bus.client();
@@ -59,6 +63,86 @@ class ClientTest {
   void publish(String... values) {
     List.of(values).forEach(value -> publisher.send(Event.of(value)));
     publisher.flush();
+  }
+
+  private void publishNumbers(String... numbers) {
+    List.of(numbers).forEach(n -> publisher.send(Event.of(n).withHeader("n", n)));
+    publisher.flush();
+  }
+
+  private ConsumedEvent takeJob() throws InterruptedException {
+    BlockingQueue<ConsumedEvent> jobs = new LinkedBlockingQueue<>();
+    try (QueueWorker worker = client.worker(stream, "q").concurrency(1).build()) {
+      worker.start(jobs::add);
+      return jobs.take();
+    }
+  }
+
+  @Test
+  void storesAnEventWithAnIdempotencyKeyOnce() {
+    Event event = Event.of("a").withIdempotencyKey("a").withHeader("h", "1");
+    Ack first = publisher.send(event).join();
+    Publisher other = client.publisher(stream).build();
+    other.send(Event.of("b"));
+    CompletableFuture<Ack> repeat = other.send(event);
+    other.send(Event.of("other").withIdempotencyKey("a"));
+    other.send(Event.of("c").withIdempotencyKey("c"));
+    other.send(Event.of("d"));
+    assertEquals("idempotency_key_reused", assertThrows(PublishException.class, other::flush).details().get("cause"));
+    assertEquals(List.of(false, true), List.of(first.duplicate(), repeat.join().duplicate()));
+    assertEquals(List.of(first.lane(), first.offset()), List.of(repeat.join().lane(), repeat.join().offset()));
+    var events = client.consumer(stream).build().iterator();
+    assertEquals(List.of("a", "b", "c", "d"), IntStream.range(0, 4).mapToObj(n -> events.next().text()).toList());
+    List.of("", "é".repeat(129)).forEach(key -> assertThrows(IllegalArgumentException.class, () -> event.withIdempotencyKey(key)));
+  }
+
+  @Test
+  void filterSelectsEventsAndReportsFailures() {
+    publishNumbers("1", "2", "x", "3", "0");
+    List<String> seen = new ArrayList<>();
+    List<Long> failed = new ArrayList<>();
+    StreamConsumer consumer = client.consumer(stream).filter(FILTER).onFilterFailure(failure -> failed.addAll(failure.offsets()))
+        .untilCaughtUp().build();
+    consumer.forEach(event -> seen.add(event.text()));
+    assertEquals(List.of("2", "3"), seen);
+    assertEquals(List.of(2L), failed);
+    assertFalse(client.consumer(stream).from(Start.at(consumer.cursor())).untilCaughtUp().build().iterator().hasNext());
+    assertReason("INVALID_ARGUMENT", () -> client.consumer(stream).filter("((").build());
+  }
+
+  @Test
+  void groupStoresItsFilterAndCommitsAlthoughNothingMatches() {
+    publishNumbers("0", "1");
+    try (GroupConsumer member = client.group(stream, "g").filter(FILTER).commitInterval(Duration.ofMillis(10)).build()) {
+      do {
+        assertNull(member.poll(Duration.ofMillis(20)));
+      } while (client.groups().lag(stream, "g").events() > 0);
+    }
+    publishNumbers("1", "x", "2");
+    assertReason("INVALID_ARGUMENT", () -> client.group(stream, "g").filter("true").build());
+    List<Long> failed = new ArrayList<>();
+    assertEquals("2", client.group(stream, "g").onFilterFailure(failure -> failed.addAll(failure.offsets())).build().iterator().next().text());
+    assertEquals(List.of(3L), failed);
+  }
+
+  @Test
+  void queueKeepsItsFilterUnlessItIsReplaced() throws InterruptedException {
+    publishNumbers("1", "2");
+    client.queues().ensure(stream, "q", QueueSettings.defaults().withFilter(FILTER).withMaxTries(2));
+    assertEquals(FILTER, client.queues().put(stream, "q", QueueSettings.defaults()).filter().orElseThrow());
+    assertEquals("2", takeJob().text());
+    assertTrue(client.queues().put(stream, "q", QueueSettings.defaults().withFilter("")).filter().isEmpty());
+  }
+
+  @Test
+  void jobWaitsForItsDeliveryTimeAndBlocksNoOther() throws InterruptedException {
+    Instant time = Instant.ofEpochMilli(System.currentTimeMillis() + 500);
+    Event later = Event.of("job").withDeliveryTime(time.plusSeconds(3600));
+    publisher.send(later);
+    publisher.send(later.withDeliveryTime(time)).join();
+    assertEquals("[meridian-deliver-at=" + time.toEpochMilli() + "]", takeJob().headers().toString());
+    assertFalse(Instant.now().isBefore(time));
+    assertThrows(IllegalArgumentException.class, () -> later.withDeliveryTime(time.plus(Duration.ofDays(31))));
   }
 
   @Test

@@ -120,7 +120,10 @@ public final class ConformanceAgent {
         settings = spec.hasNonNull("retention_ms") ? settings.withRetention(Duration.ofMillis(spec.get("retention_ms").asLong())) : settings;
         result.put("partitions", streams.ensure(stream, settings).settings().partitions());
       }
-      case "put_queue" -> queues.put(stream, group, QueueSettings.defaults().withMaxTries(spec.path("max_tries").asInt(5)));
+      case "put_queue" -> {
+        QueueSettings settings = QueueSettings.defaults().withMaxTries(spec.path("max_tries").asInt(5));
+        queues.put(stream, group, spec.hasNonNull("filter") ? settings.withFilter(spec.get("filter").asText()) : settings);
+      }
       case "redrive" -> result.put("count", queues.redrive(stream, group).redriven());
       case "group_lag" -> result.put("lag", groups.lag(stream, group).events());
       case "reset_group" -> groups.reset(stream, group, Start.earliest());
@@ -158,7 +161,8 @@ public final class ConformanceAgent {
     } catch (RuntimeException e) {
       delivery = CompletableFuture.failedFuture(e);
     }
-    delivery.whenComplete((ack, error) -> OUT.println(error == null ? position(report("ack").put("n", n), ack.lane(), ack.offset())
+    delivery.whenComplete((ack, error) -> OUT.println(error == null
+        ? position(report("ack").put("n", n).put("duplicate", ack.duplicate()), ack.lane(), ack.offset())
         : describe(report("nack").put("n", n), error).put("may_be_stored", error instanceof PublishException e && e.mayBeStored())));
   }
 
@@ -169,12 +173,15 @@ public final class ConformanceAgent {
       event = event.withHeader(header.get(0).asText(), bytes(header.get(1)));
     }
     event = json.hasNonNull("partition") ? event.withPartition(json.get("partition").asInt()) : event;
+    event = json.hasNonNull("idempotency_key") ? event.withIdempotencyKey(json.get("idempotency_key").asText()) : event;
+    event = json.hasNonNull("deliver_at_ms") ? event.withDeliveryTime(Instant.ofEpochMilli(json.get("deliver_at_ms").asLong())) : event;
     return json.hasNonNull("time_ms") ? event.withTime(Instant.ofEpochMilli(json.get("time_ms").asLong())) : event;
   }
 
   private void consume(StreamConsumer.Builder builder) {
     configureGaps(builder::onGap, builder::gapPolicy);
     ifSet("outage_ms", builder::retryTimeout);
+    builder.filter(spec.path("filter").asText("")).onFilterFailure(this::reportFilterFailure);
     builder.from(switch (spec.path("from").asText()) {
       case "end" -> Start.latest();
       case "time" -> Start.at(Instant.ofEpochMilli(spec.get("time_ms").asLong()));
@@ -188,6 +195,13 @@ public final class ConformanceAgent {
     }
   }
 
+  private void reportFilterFailure(FilterFailure failure) {
+    ObjectNode json = report("filter_failure").put("region", failure.lane().region()).put("partition", failure.lane().partition());
+    ArrayNode offsets = json.put("message", failure.reason()).putArray("offsets");
+    failure.offsets().forEach(offset -> offsets.add(offset.toString()));
+    OUT.println(json);
+  }
+
   private void configureGaps(Consumer<Consumer<GapException>> setHandler, Consumer<GapPolicy> setPolicy) {
     if (!spec.hasNonNull("on_gap")) {
       setHandler.accept(gap -> OUT.println(report("gap")));
@@ -198,6 +212,7 @@ public final class ConformanceAgent {
 
   private void join(GroupConsumer.Builder builder) throws InterruptedException {
     configureGaps(builder::onGap, builder::gapPolicy);
+    builder.filter(spec.path("filter").asText("")).onFilterFailure(this::reportFilterFailure);
     ifSet("session_ms", builder::sessionTimeout);
     if (spec.path("manual_commit").asBoolean()) {
       builder.manualCommit();
@@ -309,7 +324,8 @@ public final class ConformanceAgent {
 
   private static ObjectNode describe(ObjectNode json, Throwable error) {
     Throwable cause = error instanceof CompletionException ? error.getCause() : error;
-    return json.put("reason", cause instanceof MeridianException e ? e.reason() : "").put("message", cause.toString());
+    String reason = cause instanceof MeridianException e ? e.reason() : cause instanceof IllegalArgumentException ? "INVALID_ARGUMENT" : "";
+    return json.put("reason", reason).put("message", cause.toString());
   }
 
   static byte[] bytes(JsonNode hex) {

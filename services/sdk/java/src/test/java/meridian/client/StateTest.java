@@ -19,7 +19,7 @@ import meridian.client.shaded.v1.Settlement;
 import org.junit.jupiter.api.Test;
 
 /** The state machines of the publisher, the group member and the worker, on a simulated clock. */
-class StateTest implements PublishState.Listener {
+class StateTest implements PublishListener {
   private static final long HOUR_MS = 3_600_000;
 
   private final List<String> failures = new ArrayList<>();

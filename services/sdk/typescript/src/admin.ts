@@ -2,6 +2,7 @@
 
 import { randomBytes } from 'node:crypto';
 import { create, type DescMessage, type DescMethod, type MessageInitShape } from '@bufbuild/protobuf';
+import { checkFilter, filterOf } from './consume/filter.js';
 import { type Start, startOf } from './consume/subscription.js';
 import { hasReason, inRange, MeridianError, protocolError, settingsError } from './errors.js';
 import { type Group, type GroupLag, GroupLagSchema, GroupService } from './gen/meridian/v1/groups_pb.js';
@@ -21,6 +22,15 @@ const ENSURE_RETRIES = 8;
 export type StreamSettings = MessageInitShape<typeof StreamSettingsSchema>;
 /** The settings of a work queue. Fields of 64 bits, such as `leaseMs`, are bigints. */
 export type QueueSettings = MessageInitShape<typeof QueueSettingsSchema>;
+
+/** Options of {@link Admin.putQueue} and {@link Admin.ensureQueue}. */
+export interface QueueOptions extends TimeoutOptions {
+  /**
+   * A CEL expression that events must match. An event on which it cannot be evaluated moves to the dead-letter queue.
+   * An empty string removes the filter. By default, an existing queue keeps its filter.
+   */
+  filter?: string | undefined;
+}
 
 /** Options of {@link Admin.redrive}. */
 export interface RedriveOptions extends TimeoutOptions {
@@ -139,20 +149,22 @@ export class Admin {
   }
 
   /** Creates a work queue, or replaces all its settings. */
-  async putQueue(stream: string, queue: string, settings: QueueSettings, options?: TimeoutOptions): Promise<void> {
+  async putQueue(stream: string, queue: string, settings: QueueSettings, options?: QueueOptions): Promise<void> {
     this.#warnOfUnknown(`queue ${queue}`, QueueSettingsSchema, settings);
-    const request = { stream: this.cluster.ref(stream), group: queue, settings };
-    await this.#inGroupRegion('putQueue', options, (attempt) => attempt(queues.putQueue, request));
+    const request = { stream: this.cluster.ref(stream), group: queue, settings, filter: filterOf(options) };
+    await this.#inGroupRegion('putQueue', options, (attempt) => attempt(queues.putQueue, request), request.filter);
   }
 
-  /** Creates a work queue if it is missing. An existing queue keeps its settings. Use it when a program starts. */
-  async ensureQueue(stream: string, queue: string, settings: QueueSettings, options?: TimeoutOptions): Promise<void> {
+  /** Creates a work queue if it is missing. An existing queue keeps its settings and filter. Use it at startup. */
+  async ensureQueue(stream: string, queue: string, settings: QueueSettings, options?: QueueOptions): Promise<void> {
     rejectUnknown(`queue ${queue}`, QueueSettingsSchema, settings);
     const request = { stream: this.cluster.ref(stream), group: queue };
-    await this.#inGroupRegion('ensureQueue', options, async (attempt) => {
+    const filter = filterOf(options);
+    const ensure = async (attempt: Attempt) => {
       const found = await unless('GROUP_NOT_FOUND', attempt(groups.getGroup, request));
-      if (!found?.group?.queue) await attempt(queues.putQueue, { ...request, settings });
-    });
+      if (!found?.group?.queue) await attempt(queues.putQueue, { ...request, settings, filter });
+    };
+    await this.#inGroupRegion('ensureQueue', options, ensure, filter);
   }
 
   /** Returns dead letters to their queue. `gone` counts those whose content is no longer stored. */
@@ -235,19 +247,22 @@ export class Admin {
     return (method, request) => this.cluster.attempt(node, method, request, deadline.signal, attemptTimeout(deadline));
   }
 
-  /** Retries calls about a group or queue. After a fallback, the node redirects them to its region. */
+  /** Checks `filter`, and retries calls about a group or queue. After a fallback, the node redirects to its region. */
   #inGroupRegion<T>(
     operation: string,
     options: TimeoutOptions | undefined,
     calls: (attempt: Attempt) => Promise<T>,
+    filter?: string,
   ): Promise<T> {
     const pin = new RegionPin(this.cluster);
     return withDeadline(operation, options, (deadline) => {
       const attempt = (node: Node) =>
-        calls(this.#attemptOn(node, deadline)).catch((error: unknown) => {
-          pin.onError(error);
-          throw error;
-        });
+        checkFilter(this.cluster, node, filter, deadline.signal, attemptTimeout(deadline))
+          .then(() => calls(this.#attemptOn(node, deadline)))
+          .catch((error: unknown) => {
+            pin.onError(error);
+            throw error;
+          });
       return this.cluster.retry(attempt, deadline.signal, pin.pick);
     });
   }

@@ -67,6 +67,9 @@ export class PublishError extends MeridianError {
 /** The peer accepted the connection, and then closed it or failed the call, as a proxy does when it reloads. */
 export class Interruption extends MeridianError {}
 
+/** The peer does not know the RPC. */
+export class Unimplemented extends MeridianError {}
+
 /** Receives the client's warnings. `console`, pino and winston all have this method. */
 export interface Logger {
   warn(message: string): void;
@@ -102,8 +105,16 @@ export const interrupted = (message: string, cause?: unknown): MeridianError =>
   new Interruption('UNREACHABLE', message, { retryable: true, cause });
 export const closedError = (what: string) => new MeridianError('CLOSED', `the ${what} is closed; create a new one`);
 export const settingsError = (message: string) => new MeridianError('BAD_SETTINGS', message);
-export const protocolError = (message: string) =>
-  new MeridianError('FOREIGN', `${message}; check that the endpoint is the client listener of a Meridian node`);
+export const protocolError = (message: string, type = MeridianError) =>
+  new type('FOREIGN', `${message}; check that the endpoint is the client listener of a Meridian node`);
+export const tooOldError = (feature: string) =>
+  new MeridianError('VERSION_UNSUPPORTED', `the node is too old for ${feature}; upgrade all nodes to 0.4.0 or later`);
+export const explainUnimplemented = (error: MeridianError, feature: string) =>
+  error instanceof Unimplemented ? tooOldError(feature) : error;
+export const asRetryable = ({ reason, message, details }: MeridianError) =>
+  new MeridianError(reason, message, { retryable: true, details });
+/** Whether the region is being removed, or does not store the stream. */
+export const excludesRegion = ({ details }: MeridianError) => Boolean(details.closed ?? details.allowed_regions);
 
 /** Returns an integer option after checking its range. */
 export function inRange(name: string, value: number, min: number, max: number, reason: Reason = 'BAD_SETTINGS') {

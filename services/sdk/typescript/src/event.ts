@@ -1,9 +1,10 @@
 // Defines events, and validates an event before it is published.
 
-import { isUint8Array } from 'node:util/types';
+import { isDate, isUint8Array } from 'node:util/types';
 import { inRange, MeridianError, protocolError } from './errors.js';
 import type { Lane as LaneMessage } from './gen/meridian/v1/common_pb.js';
 import type { StoredEvent } from './gen/meridian/v1/events_pb.js';
+import { DAY_MS } from './time.js';
 
 /** Binary data. A string is encoded as UTF-8. */
 export type Bytes = Uint8Array | string;
@@ -20,6 +21,13 @@ export interface NewEvent<V = Bytes> {
   timestamp?: Date | number | undefined;
   /** Selects the partition regardless of the key. */
   partition?: number | undefined;
+  /**
+   * Identifies the event within its stream, in 1 to 256 bytes. Within the stream's idempotency window, a repeat stores
+   * nothing and is acknowledged with the first position. The same key with other content fails.
+   */
+  idempotencyKey?: string | undefined;
+  /** The time before which work queues do not deliver the event, at most 30 days ahead. Other readers ignore it. */
+  deliverAt?: Date | undefined;
 }
 
 /** The log that one incarnation of one region writes for one partition. Its offsets are contiguous. */
@@ -60,6 +68,10 @@ export interface EventRecord {
 
 const MAX_HEADERS = 1024;
 const MAX_TIMESTAMP = 2 ** 48 - 1;
+const MAX_IDEMPOTENCY_KEY_BYTES = 256;
+const MAX_DELIVERY_DELAY_MS = 30 * DAY_MS;
+export const DELIVER_AT_HEADER = 'meridian-deliver-at';
+const DELIVER_AT_NAME = Buffer.from(DELIVER_AT_HEADER);
 
 const invalid = (message: string) => new MeridianError('INVALID_ARGUMENT', message);
 
@@ -70,9 +82,27 @@ function toBytes(name: string, data: unknown): Uint8Array | null {
   throw invalid(`invalid ${name} of type ${typeof data}: expected a string, a Uint8Array or null`);
 }
 
+export const isDeliveryTime = ([name]: EventRecord['headers'][0]) =>
+  name.length === DELIVER_AT_NAME.length && DELIVER_AT_NAME.equals(name);
+
+function encodeDeliveryTime(time: unknown): Buffer {
+  if (!isDate(time) || Number.isNaN(time.getTime())) throw invalid('invalid deliverAt: expected a valid Date');
+  if (time.getTime() <= Date.now() + MAX_DELIVERY_DELAY_MS) return Buffer.from(String(Math.max(time.getTime(), 0)));
+  throw invalid(`invalid deliverAt ${time.toISOString()}: expected a time at most 30 days ahead`);
+}
+
+export function idempotencyKeyOf({ idempotencyKey: key }: { idempotencyKey?: unknown }): string | undefined {
+  if (key === undefined) return undefined;
+  // Encoding would replace unpaired surrogates, so that different keys would become equal.
+  if (typeof key !== 'string' || /\p{Surrogate}/u.test(key))
+    throw invalid('invalid idempotencyKey: expected Unicode text');
+  inRange('size of idempotencyKey', Buffer.byteLength(key), 1, MAX_IDEMPOTENCY_KEY_BYTES, 'INVALID_ARGUMENT');
+  return key;
+}
+
 /** Validates an event, which may come from untyped code. `serialize` encodes the value of a typed publisher. */
 export function toRecord<V>(event: NewEvent<V>, serialize?: (value: V) => Uint8Array): EventRecord {
-  const { key, value, headers, timestamp } = (event as NewEvent<V> | null | undefined) ?? {};
+  const { key, value, headers, timestamp, deliverAt } = (event as NewEvent<V> | null | undefined) ?? {};
   if (value === undefined) throw invalid('the event has no value: pass { value }, or { value: null } for a tombstone');
   const time = Number(timestamp ?? Date.now());
   const record: EventRecord = {
@@ -81,13 +111,17 @@ export function toRecord<V>(event: NewEvent<V>, serialize?: (value: V) => Uint8A
     headers: [],
     timestamp: inRange('timestamp', time, 0, MAX_TIMESTAMP, 'INVALID_ARGUMENT'),
   };
-  if (!headers) return record;
-  const pairs: Iterable<unknown> = Symbol.iterator in Object(headers) ? (headers as []) : Object.entries(headers);
+  if (!headers && deliverAt === undefined) return record;
+  const pairs: Iterable<unknown> = Symbol.iterator in Object(headers) ? (headers as []) : Object.entries(headers ?? {});
   for (const pair of pairs) {
     if (!Array.isArray(pair) || typeof pair[0] !== 'string') {
       throw invalid('invalid headers: expected an object, or a list of [name, value] pairs');
     }
     record.headers.push([Buffer.from(pair[0]), toBytes(`value of header ${pair[0]}`, pair[1])]);
+  }
+  if (deliverAt !== undefined) {
+    record.headers = record.headers.filter((pair) => !isDeliveryTime(pair));
+    record.headers.push([DELIVER_AT_NAME, encodeDeliveryTime(deliverAt)]);
   }
   inRange('number of headers', record.headers.length, 0, MAX_HEADERS, 'INVALID_ARGUMENT');
   return record;

@@ -4,12 +4,13 @@
  * @module @meridian/client
  */
 
-export type { Admin, QueueSettings, RedriveOptions, ResetOptions, StreamSettings } from './admin.js';
+export type { Admin, QueueOptions, QueueSettings, RedriveOptions, ResetOptions, StreamSettings } from './admin.js';
 export { type Client, type ClientOptions, connect } from './client.js';
 export type { CredentialSettings, Settings } from './config/settings.js';
 export type { TokenSource } from './config/tokens.js';
 export type { Consumer, ConsumerOptions } from './consume/consumer.js';
 export type { EventReader, ReceiveOptions } from './consume/event-reader.js';
+export type { FilterFailure, FilterOptions } from './consume/filter.js';
 export { type Gap, GapError, type GapOptions, type GapPolicy } from './consume/gap.js';
 export type { GroupConsumer, GroupEvent, GroupOptions, RebalanceHook } from './consume/group.js';
 export type { ReadOptions, Start } from './consume/subscription.js';

@@ -7,6 +7,7 @@ import {
   type Compression,
   connect,
   type ConsumedEvent,
+  type FilterFailure,
   type GapPolicy,
   type GroupConsumer,
   type GroupEvent,
@@ -35,6 +36,9 @@ interface Command {
   headers?: [string, Hex][];
   partition?: number;
   time_ms?: number;
+  idempotency_key?: string;
+  deliver_at_ms?: number;
+  filter?: string;
   from?: 'start' | 'end' | 'time' | 'cursor';
   cursor?: string;
   until_caught_up?: boolean;
@@ -95,7 +99,8 @@ class Actor {
     this.#report('closed');
   }
 
-  handle({ op, n, key, value, headers = [], partition, time_ms: timestamp, outcome, ms }: Command): void {
+  handle(command: Command): void {
+    const { op, n, key, value, headers = [], partition, time_ms: timestamp, outcome, ms } = command;
     if (op === 'close') this.#stop.abort();
     if (op === 'finish') this.#handling.get(n)?.(outcome);
     if (op === 'extend') this.#jobs.get(n)?.extend(ms);
@@ -103,9 +108,12 @@ class Actor {
     if (op === 'flush') void this.#publisher?.flush().then(() => this.#report('flushed'));
     if (op !== 'send') return;
     const pairs = headers.map(([name, data]) => [name, fromHex(data)] as const);
-    this.#publisher?.publish({ key: fromHex(key), value: fromHex(value), headers: pairs, partition, timestamp }).then(
-      ({ lane, offset }) =>
-        this.#report('ack', { n, region: lane.region, partition: lane.partition, offset: String(offset) }),
+    const { idempotency_key: idempotencyKey, deliver_at_ms: deliverAtMs } = command;
+    const deliverAt = deliverAtMs === undefined ? undefined : new Date(deliverAtMs);
+    const event = { key: fromHex(key), value: fromHex(value), headers: pairs, partition, timestamp };
+    this.#publisher?.publish({ ...event, idempotencyKey, deliverAt }).then(
+      ({ lane, offset, duplicate }) =>
+        this.#report('ack', { n, region: lane.region, partition: lane.partition, offset: String(offset), duplicate }),
       (error: unknown) =>
         this.#report('nack', {
           n,
@@ -122,6 +130,9 @@ class Actor {
     const gaps = policy
       ? { gapPolicy: policy === 'default' ? undefined : policy }
       : { onGap: () => this.#report('gap') };
+    const onFilterFailure = ({ lane: { region, partition }, offsets, reason: message }: FilterFailure) =>
+      this.#report('filter_failure', { region, partition, offsets: offsets.map(String), message });
+    const filtering = { filter: spec.filter, onFilterFailure };
     if (spec.op === 'publisher') {
       const { compression, regions, repeat_elsewhere: repeatElsewhere } = spec;
       this.#publisher = await client.publisher(spec.stream, { compression, regions, repeatElsewhere });
@@ -135,6 +146,7 @@ class Actor {
         from,
         untilCaughtUp: spec.until_caught_up,
         ...gaps,
+        ...filtering,
         retryTimeoutMs,
         signal,
       });
@@ -145,6 +157,7 @@ class Actor {
         scope: spec.global ? 'global' : undefined,
         manualCommit: spec.manual_commit,
         ...gaps,
+        ...filtering,
       });
       this.#member = member;
       if (signal.aborted) return;
@@ -201,7 +214,8 @@ class Actor {
     }
     if (call === 'redrive') return { count: (await admin.redrive(stream, group, options)).redriven };
     if (call === 'group_lag') return { lag: Number((await admin.groupLag(stream, group, options)).events) };
-    if (call === 'put_queue') await admin.putQueue(stream, group, { maxTries }, options);
+    if (call === 'put_queue')
+      await admin.putQueue(stream, group, { maxTries }, { ...options, filter: this.spec.filter });
     else await admin.resetGroup(stream, group, 'start', options);
     return {};
   }

@@ -13,6 +13,7 @@ import { AccessService } from '../src/gen/meridian/v1/access_pb.js';
 import { EventSchema, PublishRequestSchema } from '../src/gen/meridian/v1/events_pb.js';
 import { SchemaEnforcement, SchemaService } from '../src/gen/meridian/v1/schemas_pb.js';
 import { avroSchema, connect, jsonSchema, protobufSchema } from '../src/index.js';
+import { checkEventOptions } from './event-options.js';
 import { EXAMPLES } from './gen/index.js';
 import { collect, start, startCluster, until } from './support.js';
 
@@ -46,6 +47,8 @@ test('live', { skip: !process.env.MERIDIAN_BIN }, async (t) => {
     await assert.rejects(connect({ cluster, apiKey }), { reason: 'UNAUTHENTICATED' });
     assert.notEqual((await admin.call(AccessService.method.whoAmI, {})).principal, '');
   });
+
+  await checkEventOptions(t, client);
 
   await t.test('streams are administered', async () => {
     await admin.createStream('admin', { partitions: 1, labels: { team: 'shop' } });

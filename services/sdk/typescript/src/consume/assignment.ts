@@ -36,6 +36,8 @@ export class Assignment {
   held = new Map<number, Held>();
   streamId = 0n;
   streamPartitions = 0;
+  /** The group's filter, or an empty string. */
+  filter = '';
   /** An expired member sends it too, and is fenced if another process now has its instance ID. */
   generation = 0n;
   /** Increases with each change. The assignment in a response to an older heartbeat is stale. */
@@ -91,6 +93,8 @@ export class Assignment {
     const lost = [...this.held.values()].filter((held) => !isRetained(held));
     const units = response.assignmentUnits || 1;
     let hasChanged = this.streamPartitions !== response.streamPartitions || this.#units !== units;
+    hasChanged ||= this.filter !== response.filter;
+    this.filter = response.filter;
     if (lost.length > 0) this.release(lost);
     if (!isSameStream) [this.#received, this.#committed] = [new Position(0n), new Position(0n)];
     [this.streamId, this.streamPartitions, this.#units] = [response.streamId, response.streamPartitions, units];

@@ -7,6 +7,7 @@ import type { Task } from '../tasks.js';
 import { yieldIfBusy } from '../time.js';
 import { Deserializer } from '../typed/registry.js';
 import { EventReader } from './event-reader.js';
+import { filterOf } from './filter.js';
 import type { GapError } from './gap.js';
 import { Reader, type ReadOptions, type Selection, startOf } from './subscription.js';
 
@@ -36,9 +37,9 @@ export class Consumer<V = Buffer> extends EventReader<ConsumedEvent<V>> {
     super({ kind: 'consumer', logger: cluster.logger, signal: options.signal, track });
     this.#reader = new Reader(cluster, stream, options, Deserializer.of(cluster, stream, options));
     const from = startOf(options.from);
-    const filter = options.notBefore ? startOf(options.notBefore) : from;
-    const notBeforeMs = filter.case === 'timeMs' ? filter.value : undefined;
-    this.#selection = { from, notBeforeMs, latestByKey: options.latestByKey };
+    const earliest = options.notBefore ? startOf(options.notBefore) : from;
+    const notBeforeMs = earliest.case === 'timeMs' ? earliest.value : undefined;
+    this.#selection = { from, notBeforeMs, latestByKey: options.latestByKey, filter: filterOf(options) };
     if (from.case === 'cursor') this.#position = Position.decode(from.value);
   }
 
@@ -66,6 +67,8 @@ export class Consumer<V = Buffer> extends EventReader<ConsumedEvent<V>> {
           if (error && (await this.demand(signal)) === false) return;
           position.advance(laneKey(laneOf(value.lane)), value.next);
           if (error) yield this.#reader.gaps.report(error);
+        } else if (kind === 'filterFailure') {
+          await this.#reader.filterFailures.handle(value);
         } else if (kind === 'mark') {
           for (const [key, next] of Position.decode(value.cursor).offsets) position.advance(key, next);
           if (value.caughtUp && this.options.untilCaughtUp) return;

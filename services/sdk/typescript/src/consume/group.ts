@@ -11,6 +11,7 @@ import { DAY_MS, now, onAbort, sleep, Timer, yieldIfBusy } from '../time.js';
 import { Deserializer } from '../typed/registry.js';
 import type { Held } from './assignment.js';
 import { EventReader } from './event-reader.js';
+import { filterOf } from './filter.js';
 import type { GapError } from './gap.js';
 import { Membership } from './membership.js';
 import { Reader, type ReadOptions, startOf } from './subscription.js';
@@ -90,6 +91,7 @@ export class GroupConsumer<V = Buffer> extends EventReader<GroupEvent<V>> {
       instance: options.instance,
       scope,
       start: { from: startOf(options.from) },
+      filter: filterOf(options),
     };
     const sessionMs = inRange('sessionTimeoutMs', options.sessionTimeoutMs ?? 10_000, 1000, 30 * 60_000);
     this.#commitIntervalMs = inRange('commitIntervalMs', options.commitIntervalMs ?? 5000, 1, DAY_MS);
@@ -204,11 +206,12 @@ export class GroupConsumer<V = Buffer> extends EventReader<GroupEvent<V>> {
       streamId: assignment.streamId,
       onlyPartitions: [...partitions.keys()],
       assignedStreamPartitions: assignment.streamPartitions,
+      filter: assignment.filter,
     });
     const pass = (key: number, next: bigint) => {
       const lane = partitions.get(partitionOf(key))?.lane(key);
       if (!lane) return;
-      // Offsets without an event, such as transaction markers, must be committed too, or retention makes them a gap.
+      // Transaction markers and filtered events must be committed too, or retention makes them a gap.
       const isProcessed = !this.options.manualCommit || lane.processed >= lane.delivered;
       if (next > lane.delivered) lane.delivered = next;
       if (isProcessed) lane.processed = lane.delivered;
@@ -216,6 +219,7 @@ export class GroupConsumer<V = Buffer> extends EventReader<GroupEvent<V>> {
     try {
       for await (const { case: kind, value } of this.#reader.responses(select, signal)) {
         if (kind === 'mark') for (const [key, next] of Position.decode(value.cursor).offsets) pass(key, next);
+        if (kind === 'filterFailure') await this.#reader.filterFailures.handle(value);
         if (kind !== 'events' && kind !== 'gap') continue;
         const lane = kind === 'gap' ? laneOf(value.lane) : value.lane;
         const [key, held] = [laneKey(lane), partitions.get(lane.partition)];

@@ -9,6 +9,7 @@ import type { RequestOf, ResponseOf } from '../net/call.js';
 import { type Cluster, type Node, RegionPin, Retrier } from '../net/cluster.js';
 import { now, onAbort, sleep } from '../time.js';
 import { Assignment, type Held, holdsOf } from './assignment.js';
+import { checkFilter } from './filter.js';
 
 const { heartbeat, commit, listGroups } = GroupService.method;
 export const MAX_POLL_WAIT_MS = 20_000;
@@ -16,17 +17,20 @@ export const MAX_POLL_WAIT_MS = 20_000;
 export const MIN_POLL_TIME_MS = 100;
 const MIN_JOIN_TIMEOUT_MS = 5000;
 
-type Identity = Pick<RequestOf<typeof heartbeat>, 'stream' | 'instance' | 'start' | 'scope'> & { group: string };
+type Identity = Pick<RequestOf<typeof heartbeat>, 'stream' | 'instance' | 'start' | 'scope' | 'filter'> & {
+  group: string;
+};
 
 export class Membership {
   readonly assignment: Assignment;
   /** The error that ended the membership. */
   failure: MeridianError | undefined;
   readonly #pin: RegionPin;
-  readonly #request: Identity & { member: string; host: string; sessionTimeoutMs: bigint };
+  readonly #request: Identity & { member: string; host: string; sessionTimeoutMs: bigint; appliesFilter: true };
   /** Cancels the long poll when the assignment changes. */
   #poll = new AbortController();
   #isSuspended = false;
+  #isFilterChecked = false;
   #lastCommit: Promise<unknown> = Promise.resolve();
 
   constructor(
@@ -36,7 +40,13 @@ export class Membership {
     onChange: () => void,
   ) {
     this.#pin = new RegionPin(cluster);
-    this.#request = { ...identity, member: randomUUID(), host: hostname(), sessionTimeoutMs: BigInt(sessionMs) };
+    this.#request = {
+      ...identity,
+      member: randomUUID(),
+      host: hostname(),
+      sessionTimeoutMs: BigInt(sessionMs),
+      appliesFilter: true,
+    };
     this.assignment = new Assignment(sessionMs, () => {
       this.#poll.abort();
       onChange();
@@ -157,6 +167,8 @@ export class Membership {
     timeoutMs?: number,
   ): Promise<ResponseOf<M>> {
     try {
+      if (!this.#isFilterChecked) await checkFilter(this.cluster, node, this.#request.filter, signal, timeoutMs);
+      this.#isFilterChecked = true;
       if (this.#request.scope !== GroupScope.GLOBAL) await this.#checkRegion(node, signal);
       const response = await this.cluster.attempt(node, method, request, signal, timeoutMs);
       this.#pin.region = node.region ?? '';

@@ -1,7 +1,7 @@
 // Reads a stream through a subscription, and resumes it on another node after a failure.
 
 import { isDate } from 'node:util/types';
-import { hasReason, inRange, type Logger, MeridianError, settingsError } from '../errors.js';
+import { hasReason, inRange, type Logger, MeridianError, settingsError, tooOldError } from '../errors.js';
 import type { ConsumedEvent } from '../event.js';
 import { Position } from '../format/position.js';
 import { decodeResponse, type Response } from '../format/response.js';
@@ -11,6 +11,7 @@ import { type Cluster, outageTimeout, Retrier } from '../net/cluster.js';
 import type { CallOptions } from '../net/deadline.js';
 import { MAX_MESSAGE_BYTES } from '../net/transport.js';
 import { DecodeError, type Deserializer, type SchemaOptions } from '../typed/registry.js';
+import { FilterFailureHandler, type FilterOptions } from './filter.js';
 import { GapHandler, type GapOptions } from './gap.js';
 
 /** Number of retries for which a stream may be missing: it may be about to be recreated, or the node may be lagging. */
@@ -20,7 +21,7 @@ const NOT_FOUND_RETRIES = 6;
 export type Start = 'start' | 'end' | Date | { cursor: string | undefined };
 
 /** The options that consumers and group members share. */
-export interface ReadOptions<V> extends SchemaOptions<V>, GapOptions, CallOptions {
+export interface ReadOptions<V> extends SchemaOptions<V>, GapOptions, FilterOptions, CallOptions {
   /** The default is `start`. A group uses it only when it is created. */
   from?: Start | undefined;
   /** Ends the loop, without an error, once the current event has been processed. */
@@ -55,6 +56,7 @@ export interface Selection {
   acceptsTranslatedCursor?: boolean;
   notBeforeMs?: bigint | undefined;
   latestByKey?: boolean | undefined;
+  filter?: string | undefined;
   initialPurgeGeneration?: bigint;
   onlyPartitions?: number[];
   assignedStreamPartitions?: number;
@@ -77,6 +79,7 @@ export class StallLog {
 export class Reader<V> {
   readonly retryTimeoutMs: number;
   readonly gaps: GapHandler;
+  readonly filterFailures: FilterFailureHandler;
   readonly #creditBytes: bigint;
   readonly #stalls: StallLog;
 
@@ -89,6 +92,7 @@ export class Reader<V> {
     this.#creditBytes = BigInt(inRange('prefetchBytes', options.prefetchBytes ?? 4 << 20, 1, 1 << 30));
     this.retryTimeoutMs = outageTimeout('retryTimeoutMs', options.retryTimeoutMs);
     this.gaps = new GapHandler(stream, options, cluster.logger);
+    this.filterFailures = new FilterFailureHandler(stream, options, cluster.logger);
     this.#stalls = new StallLog(cluster.logger);
   }
 
@@ -109,14 +113,14 @@ export class Reader<V> {
           ...limits,
           ...selection,
         };
-        call.send({ request: { case: 'start', value: start } });
+        call.send({ request: { case: selection.filter ? 'filteredStart' : 'start', value: start } });
         for (let used = 0n; ; missing = 0) {
           const response = await call.receiveWith(decodeResponse);
           // A node with damaged data still starts subscriptions, so only later responses count as progress.
           if (response.case !== 'started') retrier.succeeded(node);
           else if (selection.latestByKey && !response.value.latestByKey) {
             throw new MeridianError('VERSION_UNSUPPORTED', 'the node is too old for latestByKey');
-          }
+          } else if (selection.filter && !response.value.filtered) throw tooOldError('filters');
           if (response.case === 'mark') this.#stalls.report(response.value.stalled);
           if (response.case === 'mark' && response.value.warning) this.cluster.logger.warn(response.value.warning);
           yield response;
@@ -128,6 +132,9 @@ export class Reader<V> {
           used = 0n;
         }
       } catch (error) {
+        // An old node does not know `filtered_start`, so the first message seems empty to it.
+        const lacksStart = hasReason(error, 'INVALID_ARGUMENT') && error.message.startsWith('the first message of');
+        if (selection.filter && lacksStart) throw tooOldError('filters');
         const isMissing = hasReason(error, 'STREAM_NOT_FOUND') && selection.streamId !== undefined;
         const force = hasReason(error, 'DAMAGED') || (isMissing && missing++ < NOT_FOUND_RETRIES);
         await retrier.failed(node, error, signal, force).catch((final: unknown) => {

@@ -5,7 +5,7 @@ import { BinaryReader, WireType } from '@bufbuild/protobuf/wire';
 import { Code, ConnectError } from '@connectrpc/connect';
 import type { UniversalClientResponse } from '@connectrpc/connect/protocol';
 import { findTrailerError, validateResponse } from '@connectrpc/connect/protocol-grpc';
-import { interrupted, MeridianError, protocolError, RETRYABLE_CODES, unreachable } from '../errors.js';
+import { interrupted, MeridianError, protocolError, RETRYABLE_CODES, Unimplemented, unreachable } from '../errors.js';
 
 /** Without Meridian's error reason, these codes come from a proxy whose own connection has failed. */
 const PROXY_CODES = [Code.Canceled, Code.Unknown, Code.Internal];
@@ -53,6 +53,7 @@ function errorOfStatus(fields: Headers, header: Headers): MeridianError | undefi
     const [info, delay] = [detail('ErrorInfo'), values(detail('RetryInfo'), 1)[0]];
     if (text(info, 2) !== 'meridian') {
       if (status.code === Code.DeadlineExceeded) return unreachable(message);
+      if (status.code === Code.Unimplemented) return protocolError(message, Unimplemented);
       return (retryable || PROXY_CODES.includes(status.code) ? interrupted : protocolError)(message);
     }
     const details = Object.fromEntries(values(info, 3).map((entry) => [text(entry, 1), text(entry, 2)]));

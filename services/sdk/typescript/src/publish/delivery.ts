@@ -1,9 +1,17 @@
 // Reports the outcome of each published event, including failures that the application does not await.
 
 import { type Logger, messageOf, PublishError } from '../errors.js';
-import type { Lane } from '../event.js';
+import { type EventRecord, type Lane, laneOf, sizeOf } from '../event.js';
+import type { Position } from '../gen/meridian/v1/common_pb.js';
 import { deadlineError } from '../net/deadline.js';
 import { Timer } from '../time.js';
+
+/** Bytes charged against the memory limit for each event, in addition to its size. */
+const EVENT_OVERHEAD_BYTES = 128;
+/** Time that a deleted stream has to be recreated, and that a deposed leader has to stop rejecting valid sequences. */
+export const GRACE_PERIOD_MS = 5000;
+
+export const costOf = (record: EventRecord) => sizeOf(record) + EVENT_OVERHEAD_BYTES;
 
 /** The position of a stored event. */
 export interface Ack {
@@ -15,6 +23,16 @@ export interface Ack {
   readonly regions: readonly string[];
   /** The number of required regions that did not confirm the event in time. Replication to them continues. */
   readonly missingRegions: number;
+  /**
+   * Set for an event with an idempotency key. It is true if the event was already stored, possibly by an attempt of this
+   * publisher whose response was lost. The position is then that of the first event.
+   */
+  readonly duplicate?: boolean;
+}
+
+/** @internal */
+export function ackOf({ lane, offset, hlc, regions, missingRegions }: Position): Ack {
+  return { lane: laneOf(lane), offset, hlc, regions, missingRegions };
 }
 
 const eventCount = (count: number) => (count === 1 ? '1 event' : `${count} events`);
@@ -152,7 +170,6 @@ export class Delivery implements Promise<Ack> {
     if (!this.#settle) return;
     if (this.error) this.#settle(Promise.reject(this.error));
     if (!this.#first) return;
-    const { lane, offset, hlc, regions, missingRegions } = this.#first;
-    this.#settle({ lane, offset: offset + BigInt(this.#index), hlc, regions, missingRegions });
+    this.#settle({ ...this.#first, offset: this.#first.offset + BigInt(this.#index) });
   }
 }

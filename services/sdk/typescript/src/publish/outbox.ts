@@ -2,22 +2,20 @@
 //
 // Invariants: each partition has at most one batch in flight. A batch that may be stored is only ever resent unchanged,
 // or fails with `mayBeStored`. Events change partition only while nothing is in flight, so each key keeps its order.
+// Events with idempotency keys are sent only while there are no batches, and later events wait for them.
 
-import { errorOfMessage, type MeridianError, protocolError, PublishError } from '../errors.js';
-import { type EventRecord, laneOf, sizeOf } from '../event.js';
+import { errorOfMessage, excludesRegion, MeridianError, protocolError, PublishError } from '../errors.js';
+import { type EventRecord, isDeliveryTime } from '../event.js';
 import { BatchBuilder, type Codec } from '../format/batch.js';
 import { partitionForKey } from '../format/hash.js';
 import type { PublishBatchesResponse } from '../gen/meridian/v1/events_pb.js';
 import { backoff } from '../time.js';
-import type { Delivery } from './delivery.js';
+import { ackOf, costOf, type Delivery, GRACE_PERIOD_MS } from './delivery.js';
+import { IdempotentQueue, type Outcome, type QueuedEvent } from './idempotent-queue.js';
 
-/** Bytes charged against the memory limit for each event, in addition to its size. */
-const EVENT_OVERHEAD_BYTES = 128;
-const MAX_PARTITIONS = 1024;
+export const MAX_PARTITIONS = 1024;
 /** A partition that was idle for this long starts a new session, well before the node expires the old one. */
 const SESSION_IDLE_MS = 30 * 60_000;
-/** Time that a deleted stream has to be recreated, and that a deposed leader has to stop rejecting valid sequences. */
-const GRACE_PERIOD_MS = 5000;
 const MIN_GRACE_REJECTIONS = 4;
 /** A node reports one contract violation per request. After this many in a row, the remaining events fail together. */
 const MAX_VIOLATIONS = 100;
@@ -32,6 +30,7 @@ class Batch extends BatchBuilder {
   readonly deliveries: Delivery[] = [];
   cost = 0;
   hasKeys = false;
+  hasDeliveryTimes = false;
   isClosed = false;
   encoded: Buffer | undefined;
   /** Number of attempts that may have stored the batch. */
@@ -58,18 +57,23 @@ class Partition {
   }
 }
 
-/** Whether the region is being removed, or does not store the stream. */
-export const excludesRegion = ({ details }: MeridianError) => Boolean(details.closed ?? details.allowed_regions);
+/** An old node does not know the field for a batch with delivery times, and so finds the request's batch malformed. */
+function explainRejection(error: MeridianError, { hasDeliveryTimes }: Batch): MeridianError {
+  if (!hasDeliveryTimes || error.reason !== 'BAD_BATCH' || error.details.event_index) return error;
+  const message = `${error.message}; the node may be too old for delivery times, which need release 0.4.0`;
+  return new MeridianError(error.reason, message, error);
+}
 
 export class Outbox {
-  pendingEvents = 0;
-  pendingBytes = 0;
   /** The session that partitions start next. The sender fetches one when `needsSession` is true. */
   freshSession: Session | undefined;
   /** The last rejection since an acknowledgement, and the number of such rejections. */
   lastError: MeridianError | undefined;
   rejections = 0;
   #partitions: Partition[] = [];
+  #batchedEvents = 0;
+  #batchedBytes = 0;
+  readonly #idempotent = new IdempotentQueue();
   /** The buffers of acknowledged batches. The garbage collector would free them late, so new batches reuse them. */
   #spare: Buffer[] = [];
   /** The partition for events without a key, until its batch closes. */
@@ -86,6 +90,18 @@ export class Outbox {
     private readonly onSettled: (isProgress: boolean) => void,
   ) {
     this.#resize(partitions);
+  }
+
+  get pendingEvents(): number {
+    return this.#batchedEvents + this.#idempotent.length;
+  }
+
+  get pendingBytes(): number {
+    return this.#batchedBytes + this.#idempotent.bytes;
+  }
+
+  get isPublishOnceDue(): boolean {
+    return this.#batchedEvents === 0 && this.#idempotent.length > 0;
   }
 
   get partitionCount(): number {
@@ -109,13 +125,43 @@ export class Outbox {
     return Math.min(...this.#partitions.map(({ resumeAt }) => (resumeAt > now ? resumeAt : Infinity)));
   }
 
-  /** Queues an event. It returns false if the event's explicit partition does not exist. */
-  add(record: EventRecord, delivery: Delivery): boolean {
+  add(record: EventRecord, delivery: Delivery, idempotencyKey: string | undefined): void {
+    if (idempotencyKey === undefined && this.#idempotent.length === 0) this.#addToBatch(record, delivery);
+    else this.#idempotent.add(record, delivery, idempotencyKey);
+  }
+
+  /** Returns the events of the PublishOnce call that is due. */
+  startPublishOnce(): QueuedEvent[] {
+    return this.#idempotent.startCall();
+  }
+
+  /** Applies the outcomes of that call, and returns the error that holds up its remaining events, if there is one. */
+  endPublishOnce(outcomes: Outcome[], now: number): MeridianError | undefined {
+    const isProgress = outcomes.some((outcome) => !(outcome instanceof MeridianError));
+    const error = this.#idempotent.endCall(outcomes, now);
+    if (isProgress) this.lastError = undefined;
+    if (error?.reason === 'STREAM_RECREATED') this.#onRecreated(error);
+    this.#applyMove();
+    this.#batchUnblocked();
+    this.onSettled(isProgress);
+    return error;
+  }
+
+  #batchUnblocked(): void {
+    for (const { record, delivery } of this.#idempotent.takeUnblocked()) {
+      if (this.#addToBatch(record, delivery)) continue;
+      const message = `the stream was recreated with ${this.partitionCount} partitions, and lacks that of the event`;
+      delivery.reject(new PublishError(new MeridianError('STREAM_RECREATED', message), false));
+    }
+  }
+
+  /** Returns false if the event's explicit partition does not exist. */
+  #addToBatch(record: EventRecord, delivery: Delivery): boolean {
     const keyed = record.key && delivery.partition === undefined && partitionForKey(record.key, this.partitionCount);
     const index = typeof keyed === 'number' ? keyed : (delivery.partition ?? this.#sticky);
     const queue = this.#partitions[index]?.queue;
     if (!queue) return false;
-    const cost = sizeOf(record) + EVENT_OVERHEAD_BYTES;
+    const cost = costOf(record);
     let batch = queue.at(-1);
     if (!batch || batch.isClosed || batch.size + cost > this.batchBytes) {
       const isFull = batch?.isClosed === false;
@@ -124,13 +170,13 @@ export class Outbox {
       queue.push((batch = new Batch(this.#spare.pop() ?? (isFull ? Buffer.allocUnsafe(this.batchBytes) : undefined))));
     }
     this.#append(batch, record, delivery, typeof keyed === 'number');
-    this.pendingEvents++;
-    this.pendingBytes += cost;
+    this.#batchedEvents++;
+    this.#batchedBytes += cost;
     return true;
   }
 
   /** Returns the batches to send now, and marks them as in flight. */
-  *takeReady(now: number): Generator<{ partition: number; partitions: number; batch: Buffer; abandonTerm: number }> {
+  *takeReady(now: number) {
     for (const [index, partition] of this.#partitions.entries()) {
       const batch = partition.queue[0];
       if (!batch || partition.isInFlight || partition.resumeAt > now) continue;
@@ -146,7 +192,8 @@ export class Outbox {
       batch.sends++;
       this.#rotateSticky(index);
       const partitions = batch.hasKeys ? this.partitionCount : 0;
-      yield { partition: index, partitions, batch: batch.encoded, abandonTerm: batch.abandonTerm };
+      const { encoded, abandonTerm, hasDeliveryTimes } = batch;
+      yield { partition: index, partitions, batch: encoded, abandonTerm, hasDeliveryTimes };
     }
   }
 
@@ -156,7 +203,7 @@ export class Outbox {
     const batch = partition?.queue[0];
     if (!partition?.isInFlight || !batch) throw protocolError(`received a response to unknown request ${requestId}`);
     partition.isInFlight = false;
-    const error = result.case === 'error' ? errorOfMessage(result.value) : undefined;
+    const error = result.case === 'error' ? explainRejection(errorOfMessage(result.value), batch) : undefined;
     // The partition's leader may know a higher count than the responding node. A lower count is outdated.
     const count = Math.max(
       partitions,
@@ -169,8 +216,7 @@ export class Outbox {
       this.lastError = error;
       this.#onRejected(partition, batch, error, now);
     } else if (result.case === 'published' && result.value.first && result.value.events === batch.count) {
-      const { lane, offset, hlc, regions, missingRegions } = result.value.first;
-      const first = { lane: laneOf(lane), offset, hlc, regions, missingRegions };
+      const first = ackOf(result.value.first);
       batch.deliveries.forEach((delivery, index) => delivery.resolve(first, index));
       // Kafka's sequence numbers wrap around to 0.
       partition.sequence = (partition.sequence + batch.count) % 2 ** 31;
@@ -195,15 +241,18 @@ export class Outbox {
     this.onSettled(false);
   }
 
-  /** Moves to another region. Batches in doubt fail, unless `repeat` is set. Nothing may be in flight. */
+  /** Moves to another region. Events in doubt fail, unless `repeat` is set. Nothing may be in flight. */
   switchRegion(cause: MeridianError, repeat: boolean): void {
     this.#move = { count: this.#move?.count ?? this.partitionCount, cause, repeat };
+    if (!repeat) this.#idempotent.failInDoubt(cause);
+    this.#batchUnblocked();
     this.onDisconnected();
   }
 
   /** Fails all events. The caller must end the call that has batches in flight. */
   failAll(error: MeridianError): void {
     for (const partition of this.#partitions) this.#failPartition(partition, error);
+    this.#idempotent.failAll(error);
     this.onDisconnected();
   }
 
@@ -223,10 +272,7 @@ export class Outbox {
 
     if (reason === 'PARTITIONS_CHANGED' && this.#move) return;
     if (reason === 'STREAM_RECREATED') {
-      const [id, count] = [BigInt(details.stream_id ?? 0), Number(details.partitions)];
-      if (id === 0n || !(count >= 1 && count <= MAX_PARTITIONS)) throw protocolError(error.message);
-      // Otherwise the node is lagging, or the move has already started.
-      if (id > this.streamId) [this.streamId, this.#move] = [id, { count, cause: error }];
+      this.#onRecreated(error);
     } else if (isSequenceError || reason === 'STREAM_NOT_FOUND') {
       const suspect = (partition.suspect ??= { since: now, count: 0 });
       if (++suspect.count >= MIN_GRACE_REJECTIONS && now - suspect.since >= GRACE_PERIOD_MS) {
@@ -244,7 +290,14 @@ export class Outbox {
     this.rejections++;
   }
 
-  /** Fails the one event that violates the stream's contract, and requeues the rest of its batch. */
+  #onRecreated(error: MeridianError): void {
+    const [id, count] = [BigInt(error.details.stream_id ?? 0), Number(error.details.partitions)];
+    if (id === 0n || !(count >= 1 && count <= MAX_PARTITIONS)) throw protocolError(error.message);
+    // Otherwise the node is lagging, or the move has already started.
+    if (id > this.streamId) [this.streamId, this.#move] = [id, { count, cause: error }];
+  }
+
+  /** Fails the one event that violates the contract or has an invalid delivery time, and requeues the rest of its batch. */
   #removeViolation(partition: Partition, batch: Batch, error: MeridianError): boolean {
     const invalid = error.reason === 'BAD_BATCH' ? Number(error.details.event_index) : NaN;
     if (!batch.deliveries[invalid] || batch.tries > 0 || ++partition.violations > MAX_VIOLATIONS) return false;
@@ -268,12 +321,12 @@ export class Outbox {
       if (move.cause && !move.repeat && partition.isInDoubt) this.#failHead(partition, move.cause);
     }
     const batches = this.#partitions.flatMap(({ queue }) => queue);
-    [this.#move, this.freshSession, this.pendingEvents, this.pendingBytes] = [undefined, undefined, 0, 0];
+    [this.#move, this.freshSession, this.#batchedEvents, this.#batchedBytes] = [undefined, undefined, 0, 0];
     this.#resize(move.count);
     for (const batch of batches) {
       for (const [, record, delivery] of entriesOf(batch)) {
         // Only a recreated stream can lack the event's partition.
-        if (!this.add(record, delivery) && move.cause) delivery.reject(new PublishError(move.cause, false));
+        if (!this.#addToBatch(record, delivery) && move.cause) delivery.reject(new PublishError(move.cause, false));
       }
     }
   }
@@ -290,8 +343,9 @@ export class Outbox {
   #append(batch: Batch, record: EventRecord, delivery: Delivery, isKeyed: boolean): void {
     batch.add(record);
     batch.deliveries.push(delivery);
-    batch.cost += sizeOf(record) + EVENT_OVERHEAD_BYTES;
+    batch.cost += costOf(record);
     batch.hasKeys ||= isKeyed;
+    batch.hasDeliveryTimes ||= record.headers.some(isDeliveryTime);
   }
 
   #endSession(partition: Partition): void {
@@ -302,9 +356,9 @@ export class Outbox {
 
   #removeHead(partition: Partition): void {
     const batch = partition.queue.shift();
-    this.pendingEvents -= batch?.count ?? 0;
-    this.pendingBytes -= batch?.cost ?? 0;
-    if (this.pendingEvents === 0) this.#spare = [];
+    this.#batchedEvents -= batch?.count ?? 0;
+    this.#batchedBytes -= batch?.cost ?? 0;
+    if (this.#batchedEvents === 0) this.#spare = [];
   }
 
   #failHead(partition: Partition, cause: MeridianError): void {

@@ -10,7 +10,7 @@ import {
   PublishError,
   unreachable,
 } from '../errors.js';
-import { type Bytes, type NewEvent, sizeOf, toRecord } from '../event.js';
+import { type Bytes, idempotencyKeyOf, type NewEvent, sizeOf, toRecord } from '../event.js';
 import { codecOf, type Compression } from '../format/batch.js';
 import { Durability_Level as Level } from '../gen/meridian/v1/common_pb.js';
 import type { Stream } from '../gen/meridian/v1/streams_pb.js';
@@ -21,7 +21,7 @@ import { DAY_MS, holdProcess, Notifier, onAbort, Timer, yieldIfBusy } from '../t
 import { injectTrace } from '../tracing.js';
 import type { SerializerOptions } from '../typed/registry.js';
 import { type Ack, type Cohort, Delivery, FailureLog } from './delivery.js';
-import { Outbox } from './outbox.js';
+import { MAX_PARTITIONS, Outbox } from './outbox.js';
 import { hasTenantHome, Sender } from './sender.js';
 
 const MIB = 1 << 20;
@@ -183,6 +183,7 @@ export class Publisher<V = Bytes> implements AsyncDisposable {
     if (this.#closing) throw closedError('publisher');
     if (timeoutMs !== Infinity) checkTimeout(timeoutMs);
     const record = toRecord(event, this.serialize);
+    const idempotencyKey = idempotencyKeyOf(event);
     injectTrace(record);
     const size = sizeOf(record);
     if (size > this.#eventLimit) {
@@ -192,9 +193,11 @@ export class Publisher<V = Bytes> implements AsyncDisposable {
       throw new MeridianError('BUFFER_FULL', `${this.pending} events are pending; await ready() before publish()`);
     }
     if (delivery.partition !== undefined) {
-      inRange('partition', delivery.partition, 0, this.#outbox.partitionCount - 1, 'NO_SUCH_PARTITION');
+      // PublishOnce does not report added partitions, so only the node can check the partition of such an event.
+      const count = idempotencyKey === undefined ? this.#outbox.partitionCount : MAX_PARTITIONS;
+      inRange('partition', delivery.partition, 0, count - 1, 'NO_SUCH_PARTITION');
     }
-    this.#outbox.add(record, delivery);
+    this.#outbox.add(record, delivery, idempotencyKey);
     delivery.onQueued(this.#cohort, timeoutMs);
     this.#sender.wake();
     if (this.#activity) return;

@@ -1,17 +1,18 @@
-// Sends the batches of an outbox, and fails over between nodes and regions.
+// Sends the events of an outbox, and fails over between nodes and regions.
 
 import { BinaryWriter, WireType } from '@bufbuild/protobuf/wire';
-import { asMeridianError, MeridianError, unreachable } from '../errors.js';
+import { asMeridianError, excludesRegion, isLocal, MeridianError, unreachable } from '../errors.js';
 import { RegionState } from '../gen/meridian/v1/cluster_pb.js';
 import { EventService, PublishBatchesRequestSchema } from '../gen/meridian/v1/events_pb.js';
 import { type Stream, StreamRegion_State as State, StreamService } from '../gen/meridian/v1/streams_pb.js';
 import type { Call, RequestOf } from '../net/call.js';
 import type { Cluster, Node } from '../net/cluster.js';
 import { backoff, now, sleep, Timer } from '../time.js';
-import { excludesRegion, type Outbox } from './outbox.js';
+import type { Outbox } from './outbox.js';
+import { publishOnce, sendOnce } from './publish-once.js';
 
 const { publishBatches, initProducer } = EventService.method;
-const BATCH_FIELD = PublishBatchesRequestSchema.field.batch.number;
+const FIELDS = PublishBatchesRequestSchema.field;
 /** Number of consecutive rejections after which the sender tries another node of the region. */
 const MAX_REJECTIONS = 8;
 const IDLE_TIMEOUT_MS = 3000;
@@ -87,7 +88,10 @@ export class Sender {
         }
         // A draining region still tells whether it has stored a batch.
         if (this.options.mayBeRestricted) await this.#checkPlacement(node, [State.ACTIVE, State.DRAINING], signal);
-        await this.#sendThrough(node, signal);
+        while (this.outbox.pendingEvents > 0) {
+          await (this.outbox.isPublishOnceDue ? this.#publishOnce(node, signal) : this.#sendBatches(node, signal));
+          signal.throwIfAborted();
+        }
       } catch (error) {
         this.outbox.onDisconnected();
         if (!signal.aborted) await this.#recover(node, asMeridianError(error), signal);
@@ -98,8 +102,13 @@ export class Sender {
   }
 
   #endOutage(): void {
+    this.#stopOutageTimer();
+    this.#tries = 0;
+  }
+
+  #stopOutageTimer(): void {
     this.#outage?.stop();
-    [this.#outage, this.#tries] = [undefined, 0];
+    this.#outage = undefined;
   }
 
   async #recover(node: Node, error: MeridianError, signal: AbortSignal): Promise<void> {
@@ -108,8 +117,7 @@ export class Sender {
     this.outbox.lastError = error;
     // Waiting for a token is not an outage of the region.
     if (error.reason === 'UNAUTHENTICATED') {
-      this.#outage?.stop();
-      this.#outage = undefined;
+      this.#stopOutageTimer();
     } else if (!this.#outage) {
       [this.#outage, this.#outageStartedAt] = [new Timer(this.options.failoverAfterMs), now()];
     }
@@ -124,8 +132,33 @@ export class Sender {
     await sleep(Math.max(backoff(this.#tries++), error.retryAfterMs), signal);
   }
 
-  /** Publishes through one node. It ends only by throwing, which it also does once the publisher is idle. */
-  async #sendThrough(node: Node, signal: AbortSignal): Promise<never> {
+  /** Makes one PublishOnce call. It throws if events remain that need a backoff, another node or another region. */
+  async #publishOnce(node: Node, signal: AbortSignal): Promise<void> {
+    const call = this.cluster.open(node, publishOnce, signal);
+    // An event counts as possibly stored once it is sent, so nothing is sent before the connection exists.
+    await call.opened();
+    if (call.isEnded) await call.receive();
+    signal.throwIfAborted();
+    const request = { ...this.options.request, streamId: this.outbox.streamId };
+    const outcomes = await sendOnce(call, request, this.outbox.startPublishOnce());
+    signal.throwIfAborted();
+    const error = this.outbox.endPublishOnce(outcomes, now());
+    if (!error) {
+      this.#endOutage();
+      this.#unavailableSince = undefined;
+      return this.cluster.recordSuccess(node);
+    }
+    // As with a rejected batch, a region that responds and has a quorum is not lost.
+    if (!isLocal(error) && error.reason !== 'NOT_READY') {
+      this.#stopOutageTimer();
+      if (error.retryable && !['QUOTA_EXCEEDED', 'UNAUTHENTICATED'].includes(error.reason))
+        this.#unavailableSince ??= now();
+    }
+    throw error;
+  }
+
+  /** Sends batches through one node until a PublishOnce call is due. It also throws once the publisher is idle. */
+  async #sendBatches(node: Node, signal: AbortSignal): Promise<void> {
     const { outbox } = this;
     const call = this.cluster.open(node, publishBatches, signal);
     let timer: Timer | undefined;
@@ -141,6 +174,7 @@ export class Sender {
     const pump = () => {
       timer?.stop();
       if (call.isEnded) return;
+      if (outbox.isPublishOnceDue) return call.cancel();
       // Leave an excluded region once resending can no longer tell whether any batch was stored.
       const excluded = exclusion?.retryable && outbox.isInDoubt ? undefined : exclusion;
       const rejected = outbox.rejections >= MAX_REJECTIONS ? outbox.lastError : undefined;
@@ -171,6 +205,8 @@ export class Sender {
           if (this.#isCutOffFromHome()) throw error;
         }
       }
+    } catch (error) {
+      if (!outbox.isPublishOnceDue) throw error;
     } finally {
       this.#pump = undefined;
       timer?.stop();
@@ -179,9 +215,10 @@ export class Sender {
   }
 
   #sendReady(call: Call<typeof publishBatches>, time: number): void {
-    for (const { partition, partitions, batch, abandonTerm } of this.outbox.takeReady(time)) {
+    for (const { partition, partitions, batch, abandonTerm, hasDeliveryTimes } of this.outbox.takeReady(time)) {
       const request = { requestId: BigInt(partition), streamId: this.outbox.streamId, partition, partitions };
-      const fieldHeader = new BinaryWriter().tag(BATCH_FIELD, WireType.LengthDelimited).uint32(batch.length).finish();
+      const { number } = hasDeliveryTimes ? FIELDS.batchWithDeliveryTimes : FIELDS.batch;
+      const fieldHeader = new BinaryWriter().tag(number, WireType.LengthDelimited).uint32(batch.length).finish();
       call.send({ ...this.options.request, ...request, abandonTerm }, fieldHeader, batch);
     }
   }

@@ -6,15 +6,14 @@
 
 import { type Client, type ClientOptions, connectWith } from '../client.js';
 import type { Reason } from '../errors.js';
-import { type ConsumedEvent, eventOf } from '../event.js';
+import type { ConsumedEvent } from '../event.js';
 import { MemoryServer, REGION } from './server.js';
-import { ORIGIN } from './state.js';
 
 /**
  * A bus with one region and no network. Its clients are ordinary clients, so the code under test needs no changes.
  *
- * Queues retry without a delay, and leases and sessions never expire. It has no permissions, retention, contracts,
- * schema compatibility checks, ordered queues or latest-by-key reads.
+ * Queues retry without a delay. Leases, sessions and idempotency keys never expire. It has no permissions, retention,
+ * contracts, schema compatibility checks, ordered queues or latest-by-key reads.
  */
 export class FakeBus {
   readonly #server = new MemoryServer();
@@ -30,8 +29,21 @@ export class FakeBus {
 
   /** Returns the events of a stream, in the order in which they were stored. */
   events(stream: string): ConsumedEvent[] {
-    const { entries, row } = this.#server.stream({ stream });
-    return entries.map(({ partition, event, hlc }) => eventOf({ ...ORIGIN, streamId: row.id, partition }, hlc, event));
+    const found = this.#server.stream({ stream });
+    return found.entries.map((entry) => found.eventOf(entry));
+  }
+
+  /**
+   * Gives a filter expression its meaning, because the bus does not evaluate CEL. It rejects all other expressions. If
+   * the predicate throws, the event counts as one on which the filter cannot be evaluated.
+   */
+  defineFilter(expression: string, matches: (event: ConsumedEvent) => boolean): void {
+    this.#server.filters.set(expression, matches);
+  }
+
+  /** Moves the clock that queues compare with delivery times forward. */
+  advanceTime(ms: number): void {
+    this.#server.advanceTime(ms);
   }
 
   /** Deletes the stored events of a stream, as retention would. A consumer or group that is behind then meets a gap. */

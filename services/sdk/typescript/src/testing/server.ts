@@ -16,7 +16,7 @@ import { partitionOf, Position } from '../format/position.js';
 import type { AccessService } from '../gen/meridian/v1/access_pb.js';
 import type { ClusterService } from '../gen/meridian/v1/cluster_pb.js';
 import type { StreamRef } from '../gen/meridian/v1/common_pb.js';
-import type { EventService } from '../gen/meridian/v1/events_pb.js';
+import { EventSchema, type EventService } from '../gen/meridian/v1/events_pb.js';
 import type { GroupService } from '../gen/meridian/v1/groups_pb.js';
 import type { QueueService } from '../gen/meridian/v1/queues_pb.js';
 import type { SchemaDefinition, SchemaService } from '../gen/meridian/v1/schemas_pb.js';
@@ -28,7 +28,7 @@ import {
 } from '../gen/meridian/v1/streams_pb.js';
 import type { CallListener, RawCall, Transport } from '../net/transport.js';
 import { Notifier, Timer } from '../time.js';
-import { type Entry, keyOf, MemoryGroup, MemoryQueue, MemoryStream } from './state.js';
+import { deliveryTimeOf, type Entry, keyOf, MemoryGroup, MemoryQueue, MemoryStream, type Predicate } from './state.js';
 
 export const REGION = 'memory';
 
@@ -55,9 +55,11 @@ type AllHandlers = Handlers<typeof AccessService> &
 export class MemoryServer {
   readonly streams = new Map<string, MemoryStream>();
   publishError: { reason: string; message: string } | undefined;
+  readonly filters = new Map<string, Predicate>();
   readonly #schemas: SchemaDefinition[] = [];
   readonly #changed = new Notifier();
   #lastId = 0n;
+  #clockOffsetMs = 0;
 
   stream(ref: Pick<StreamRef, 'stream'> | undefined, expectedId = 0n): MemoryStream {
     const found = this.streams.get(ref?.stream ?? '');
@@ -75,6 +77,11 @@ export class MemoryServer {
     if (stream.partitions !== settings?.partitions) throw new MeridianError('STREAM_EXISTS', `stream ${name} exists`);
     this.streams.set(name, stream);
     return stream;
+  }
+
+  advanceTime(ms: number): void {
+    this.#clockOffsetMs += inRange('time step', ms, 0, Number.MAX_SAFE_INTEGER);
+    this.#changed.notify();
   }
 
   /** Returns a transport for one client. */
@@ -125,6 +132,36 @@ export class MemoryServer {
     return queue;
   }
 
+  /** Applies a queue's filter to its waiting events, and returns those whose delivery time has come. */
+  #dueEvents(ref: StreamRef | undefined, name: string) {
+    const [found, queue] = [this.stream(ref), this.#queue(ref, name)];
+    const matches = this.#predicate(queue.filter);
+    queue.waiting = queue.waiting.filter((entry) => {
+      const result = found.evaluate(matches, entry);
+      if (typeof result !== 'boolean') this.#deadLetter(ref, name, queue, entry);
+      return result === true;
+    });
+    return queue.waiting.filter((entry) => this.#timeUntilDue(entry) <= 0);
+  }
+
+  #timeUntilDue(entry: Entry): number {
+    return deliveryTimeOf(entry) - Date.now() - this.#clockOffsetMs;
+  }
+
+  #deadLetter(ref: StreamRef | undefined, group: string, queue: MemoryQueue, entry: Entry): void {
+    queue.dead.push(entry);
+    const name = queue.deadLetters || `${ref?.stream ?? ''}.${group.replaceAll('.', '_')}.dead`;
+    const { key = null, value = null, timestampMs } = entry.event;
+    const dead = this.streams.get(name) ?? this.createStream(name, { partitions: 1 });
+    dead.append(0, [{ key, value, headers: [], timestamp: Number(timestampMs) }]);
+  }
+
+  #predicate(filter: string): Predicate | undefined {
+    if (!filter || this.filters.has(filter)) return this.filters.get(filter);
+    const message = `the in-memory bus cannot evaluate the filter ${filter}; call defineFilter with it first`;
+    throw new MeridianError('INVALID_ARGUMENT', message);
+  }
+
   /** Returns the events that a group or queue has not processed. */
   #backlog(ref: StreamRef | undefined, name: string): Entry[] {
     const found = this.stream(ref);
@@ -168,7 +205,7 @@ export class MemoryServer {
     initProducer: (_, call) => call.send({ id: ++this.#lastId }),
     awaitDurable: (_, call) => call.send({ position: { regions: [REGION] } }),
 
-    publishBatches: ({ requestId, stream, streamId, partition, partitions, batch }, call) => {
+    publishBatches: ({ requestId, stream, streamId, partition, partitions, batch, batchWithDeliveryTimes }, call) => {
       try {
         const found = this.stream(stream, streamId);
         if (this.publishError) throw new MeridianError(this.publishError.reason, this.publishError.message);
@@ -177,7 +214,7 @@ export class MemoryServer {
             details: { partitions: String(found.partitions) },
           });
         }
-        const records = readRecords(Buffer.from(batch));
+        const records = readRecords(Buffer.from(batch.length > 0 ? batch : batchWithDeliveryTimes));
         const first = { lane: found.lane(partition), offset: found.append(partition, records), regions: [REGION] };
         call.send({ requestId, result: { case: 'published', value: { first, events: records.length } } });
       } catch (cause) {
@@ -186,11 +223,32 @@ export class MemoryServer {
       }
     },
 
+    publishOnce: ({ stream, streamId, events }, call) => {
+      const found = this.stream(stream, streamId);
+      if (this.publishError) throw new MeridianError(this.publishError.reason, this.publishError.message);
+      const results = events.map(({ idempotencyKey, event = create(EventSchema) }) => {
+        try {
+          const { lane, offset, duplicate } = found.appendOnce(idempotencyKey, event);
+          return { result: { case: 'position' as const, value: { lane, offset, regions: [REGION] } }, duplicate };
+        } catch (cause) {
+          const { reason, message, details } = asMeridianError(cause);
+          return { result: { case: 'error' as const, value: { reason, message, metadata: details } } };
+        }
+      });
+      call.send({ results });
+    },
+
+    checkFilter: ({ filter }, call) => {
+      this.#predicate(filter);
+      call.send({});
+    },
     subscribe: async ({ request: { case: kind, value: start } }, call) => {
-      if (kind !== 'start') return;
+      if (kind !== 'start' && kind !== 'filteredStart') return;
+      const matches = this.#predicate(start.filter);
       const { row } = this.stream(start.stream, start.streamId);
       const position = this.stream(start.stream).positionOf(start.from);
-      call.send({ response: { case: 'started', value: { streamId: row.id, cursor: position.encode() } } });
+      const started = { streamId: row.id, cursor: position.encode(), filtered: matches !== undefined };
+      call.send({ response: { case: 'started', value: started } });
       const isSelected = (partition: number) =>
         start.onlyPartitions.length === 0 || start.onlyPartitions.includes(partition);
       for (let seen = 0n; !call.isEnded;) {
@@ -202,6 +260,12 @@ export class MemoryServer {
         for (const { partition, event, hlc } of found.entriesAfter(seen)) {
           if (!isSelected(partition)) continue;
           if (event.offset < position.get(keyOf(partition)) || event.timestampMs < (start.notBeforeMs ?? 0n)) continue;
+          const result = found.evaluate(matches, { partition, event, hlc });
+          if (typeof result !== 'boolean') {
+            const value = { lane: found.lane(partition), offsets: [event.offset], ...result };
+            call.send({ response: { case: 'filterFailure', value } });
+          }
+          if (result !== true) continue;
           const value = { lane: found.lane(partition), hlc, events: [event], streamOffsetDelta: row.home && 0n };
           call.send({ response: { case: 'events', value } });
         }
@@ -214,7 +278,11 @@ export class MemoryServer {
 
     heartbeat: async (request, call) => {
       const found = this.stream(request.stream);
-      const group = found.groups.get(request.group) ?? new MemoryGroup(found.positionOf(request.start?.from));
+      const group =
+        found.groups.get(request.group) ?? new MemoryGroup(found.positionOf(request.start?.from), request.filter);
+      if (request.filter && request.filter !== group.filter) {
+        throw new MeridianError('INVALID_ARGUMENT', `group ${request.group} has another filter; omit the filter`);
+      }
       found.groups.set(request.group, group);
       group.heartbeat(request, found);
       await this.#until(() => group.generation !== request.generation, request.waitMs, call);
@@ -223,6 +291,7 @@ export class MemoryServer {
         streamId: found.row.id,
         streamPartitions: found.partitions,
         generation: group.generation,
+        filter: group.filter,
         ...assignment,
       });
     },
@@ -232,7 +301,8 @@ export class MemoryServer {
       const lag = { events: BigInt(this.#backlog(stream, group).length) };
       const queue = this.stream(stream).queues.get(group);
       const settings = queue && { maxTries: queue.maxTries, deadLetters: queue.deadLetters };
-      call.send({ group: { stream, group, lag, queue: settings } });
+      const filter = (queue ?? this.stream(stream).groups.get(group))?.filter;
+      call.send({ group: { stream, group, lag, queue: settings, filter } });
     },
     resetGroup: ({ stream, group: name, to, dryRun }, call) => {
       const [found, before] = [this.stream(stream), new Set(this.#backlog(stream, name).map(({ hlc }) => hlc))];
@@ -253,18 +323,26 @@ export class MemoryServer {
       queue.add(entries);
       call.send({ redriven: entries.length });
     },
-    putQueue: ({ stream, group, settings }, call) => {
+    putQueue: ({ stream, group, settings, filter }, call) => {
       if (this.stream(stream).groups.has(group)) {
         throw new MeridianError('INVALID_ARGUMENT', `${group} is a consumer group; give the queue another name`);
       }
       const queue = this.#queue(stream, group);
       [queue.maxTries, queue.deadLetters] = [settings?.maxTries ? settings.maxTries : 5, settings?.deadLetters ?? ''];
+      queue.filter = filter ?? queue.filter;
       call.send({});
     },
     receive: async ({ stream, group, maxEvents, waitMs, leaseMs }, call) => {
-      await this.#until(() => this.#queue(stream, group).waiting.length > 0, waitMs, call);
       const queue = this.#queue(stream, group);
-      const events = queue.waiting.splice(0, call.isEnded ? 0 : maxEvents).map((entry) => {
+      // A change of the waiting events ends the poll, so that the next one ends at the earliest delivery time.
+      const isDue = this.#dueEvents(stream, group).length > 0;
+      const count = queue.waiting.length;
+      const pollMs = queue.waiting.reduce((ms, entry) => Math.min(ms, this.#timeUntilDue(entry)), Number(waitMs));
+      const hasChanged = () => this.#dueEvents(stream, group).length > 0 || queue.waiting.length !== count;
+      if (!isDue) await this.#until(hasChanged, BigInt(pollMs), call);
+      const due = new Set(this.#dueEvents(stream, group).slice(0, call.isEnded ? 0 : maxEvents));
+      queue.waiting = queue.waiting.filter((entry) => !due.has(entry));
+      const events = [...due].map((entry) => {
         const { partition, event, hlc, tries } = entry;
         const lease = randomUUID();
         queue.leased.set(lease, entry);
@@ -289,11 +367,7 @@ export class MemoryServer {
           queue.waiting.push(entry);
           continue;
         }
-        queue.dead.push(entry);
-        const name = queue.deadLetters || `${stream?.stream ?? ''}.${group.replaceAll('.', '_')}.dead`;
-        const { key = null, value = null, timestampMs } = entry.event;
-        const dead = this.streams.get(name) ?? this.createStream(name, { partitions: 1 });
-        dead.append(0, [{ key, value, headers: [], timestamp: Number(timestampMs) }]);
+        this.#deadLetter(stream, group, queue, entry);
       }
       call.send({ leases: settlements.map(() => ({})) });
     },

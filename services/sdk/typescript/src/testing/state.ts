@@ -1,20 +1,35 @@
 // Stores the events, consumer groups and work queues of one in-memory stream.
 
+import { isDeepStrictEqual } from 'node:util';
 import { create } from '@bufbuild/protobuf';
-import type { EventRecord } from '../event.js';
+import { MeridianError, messageOf } from '../errors.js';
+import { asBuffer, type ConsumedEvent, DELIVER_AT_HEADER, type EventRecord, eventOf } from '../event.js';
+import { partitionForKey } from '../format/hash.js';
 import { laneKey, partitionOf, Position } from '../format/position.js';
-import { type StoredEvent, StoredEventSchema } from '../gen/meridian/v1/events_pb.js';
+import { type Event, type StoredEvent, StoredEventSchema } from '../gen/meridian/v1/events_pb.js';
 import type { GroupStart, HeartbeatRequest } from '../gen/meridian/v1/groups_pb.js';
 import type { Stream } from '../gen/meridian/v1/streams_pb.js';
 
 export const ORIGIN = { region: 1, incarnation: 1 };
 export const keyOf = (partition: number) => laneKey({ ...ORIGIN, partition });
 
+/** Headers in which the repeat of an event may differ. */
+const VOLATILE_HEADERS = ['traceparent', 'tracestate', 'ce_time', DELIVER_AT_HEADER];
+
+/** Stands in for a filter expression. */
+export type Predicate = (event: ConsumedEvent) => boolean;
+
 export interface Entry {
   partition: number;
   event: StoredEvent;
   /** The event's number in its stream, starting at 1, which serves as its time of storage. */
   hlc: bigint;
+}
+
+/** Returns an event's delivery time in Unix milliseconds, or 0. */
+export function deliveryTimeOf({ event }: Entry): number {
+  const text = asBuffer(event.headers.findLast(({ key }) => key === DELIVER_AT_HEADER)?.value)?.toString() ?? '';
+  return Number(text) || Date.parse(text) || 0;
 }
 
 export class MemoryStream {
@@ -26,6 +41,7 @@ export class MemoryStream {
   lastHlc = 0n;
   readonly groups = new Map<string, MemoryGroup>();
   readonly queues = new Map<string, MemoryQueue>();
+  readonly #idempotencyKeys = new Map<string, { content: unknown; partition: number; offset: bigint }>();
 
   constructor(public row: Stream) {
     [this.start, this.end] = [new Position(row.id), new Position(row.id)];
@@ -54,6 +70,46 @@ export class MemoryStream {
     }
     this.end.advance(keyOf(partition), first + BigInt(records.length));
     return first;
+  }
+
+  /** Stores an event, unless its idempotency key has been used. */
+  appendOnce(idempotencyKey: string, { key, value, headers, timestampMs, partition: chosen }: Event) {
+    const stable = headers.filter(({ key: name }) => !VOLATILE_HEADERS.includes(name));
+    const content = [key, value, stable, chosen];
+    let first = this.#idempotencyKeys.get(idempotencyKey);
+    const duplicate = first !== undefined;
+    if (first && !isDeepStrictEqual(first.content, content)) {
+      const message = `idempotency key ${idempotencyKey} was used for another event; use a new key`;
+      throw new MeridianError('INVALID_ARGUMENT', message, { details: { cause: 'idempotency_key_reused' } });
+    }
+    if (!first) {
+      const partition =
+        chosen ?? (key ? partitionForKey(key, this.partitions) : Number(this.lastHlc) % this.partitions);
+      if (partition >= this.partitions)
+        throw new MeridianError('NO_SUCH_PARTITION', `partition ${partition} does not exist`);
+      const record: EventRecord = {
+        key: key ?? null,
+        value: value ?? null,
+        headers: headers.map((header) => [Buffer.from(header.key), header.value ?? null]),
+        timestamp: Number(timestampMs ?? Date.now()),
+      };
+      first = { content, partition, offset: this.append(partition, [record]) };
+      this.#idempotencyKeys.set(idempotencyKey, first);
+    }
+    return { lane: this.lane(first.partition), offset: first.offset, duplicate };
+  }
+
+  eventOf({ partition, event, hlc }: Entry): ConsumedEvent {
+    return eventOf({ ...ORIGIN, streamId: this.row.id, partition }, hlc, event);
+  }
+
+  /** Returns whether an event matches, or the reason why the filter cannot be evaluated on it. */
+  evaluate(matches: Predicate | undefined, entry: Entry): boolean | { reason: string } {
+    try {
+      return matches ? matches(this.eventOf(entry)) : true;
+    } catch (error) {
+      return { reason: messageOf(error) };
+    }
   }
 
   /** Returns the retained events that were stored after the given one. */
@@ -92,7 +148,10 @@ export class MemoryGroup {
   readonly #repeatedBefore = new Map<number, bigint>();
   readonly #owners = new Map<number, { member: string; epoch: bigint; giveUp: boolean }>();
 
-  constructor(public committed: Position) {}
+  constructor(
+    public committed: Position,
+    readonly filter: string,
+  ) {}
 
   /** Spreads the partitions over the members. A partition moves only once its owner has released it. */
   heartbeat(
@@ -139,6 +198,7 @@ export class MemoryGroup {
 export class MemoryQueue {
   maxTries = 5;
   deadLetters = '';
+  filter = '';
   readonly leased = new Map<string, Entry & { tries: number }>();
   waiting: (Entry & { tries: number })[] = [];
   /** The dead letters that have not been redriven. */

@@ -59,7 +59,7 @@ fn switch_between_kinds_of_events_waits_for_the_earlier_ones() {
     let mut harness = Harness::new_connected();
     harness.push_event();
     for has_key in [true, true, false, true] {
-        push(&mut harness, has_key, 1);
+        push(&mut harness, has_key, size_of::<u64>());
     }
     for (offset, expected_call) in [(0, vec![1, 2]), (3, vec![4])] {
         let requests = harness.send();

@@ -163,7 +163,13 @@ impl EventService for Node {
         &self,
         request: Request<v1::PublishOnceRequest>,
     ) -> Result<Response<v1::PublishResponse>, Status> {
-        self.bus.service().publish_once(request).await
+        let mut response = self.bus.service().publish_once(request).await?;
+        for result in &mut response.get_mut().results {
+            if let Some(v1::event_result::Result::Position(position)) = &mut result.result {
+                position.regions = vec![REGION.to_owned()];
+            }
+        }
+        Ok(response)
     }
 
     async fn init_producer(

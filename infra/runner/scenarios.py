@@ -110,6 +110,7 @@ NODE_SIMULATION_PARTS = {
     "placement": ["zones_", "balancing_"],
     "conversions": ["conversions_"],
     "moves": ["moves_"],
+    "features": ["features_"],
     "nodes": ["."],
 }
 
@@ -225,7 +226,7 @@ ROTATION = [
     chaos("moves", *SERVER),
     chaos("other", "infra/observability/*", *SERVER),
     simulation("coverage"),
-    *map(node_simulation, ["tiering", "placement", "conversions", "moves"]),
+    *map(node_simulation, ["tiering", "placement", "conversions", "moves", "features"]),
     *map(model, ["ordered-1", "regional-1", "regional-3", "home-3"]),
     kafka_clients("python", "services/tools/import/*", "services/schemas/*"),
     *map(kafka_clients, ["go", "node", "tools", "flink", "oauth"]),

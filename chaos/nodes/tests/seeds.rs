@@ -267,13 +267,10 @@ fn moves_with_a_deliberate_bug_are_caught() {
 }
 
 /// The tests whose names start with `features_` run in the rotation.
-fn feature_seed_reaches(features: &[&str], counters: &[&str]) {
-    next_seed_reaches("1000000", features, counters);
-}
-
 #[test]
 fn features_keep_idempotency_keys_through_failovers_and_log_compaction() {
-    feature_seed_reaches(
+    next_seed_reaches(
+        "1001083",
         &["3 x 1", "survives", "compacted, Idempotency on Home"],
         &[
             "idempotency: checked with scope Cluster",
@@ -282,7 +279,76 @@ fn features_keep_idempotency_keys_through_failovers_and_log_compaction() {
             "idempotency: duplicate of a deleted event",
             "idempotency: duplicate of an unacknowledged event",
             "idempotency: other content refused",
+            "tenant: move finished: forced",
         ],
+    );
+}
+
+#[test]
+fn features_keep_idempotency_keys_through_moves_and_expiry() {
+    next_seed_reaches(
+        "1000563",
+        &["move Shards with AddPartitions", "Idempotency"],
+        &["idempotency: duplicate acknowledged", "idempotency: indexes rebuilt", "step: AddPartitions"],
+    );
+    next_seed_reaches(
+        "1000282",
+        &["PlannedFailover", "expired, Idempotency on Home"],
+        &["idempotency: duplicate from an earlier home", "idempotency: duplicate of a deleted event"],
+    );
+}
+
+#[test]
+fn features_filter_readers_and_groups_through_failovers() {
+    next_seed_reaches(
+        "1000988",
+        &["survives", "filters", "Events on Home"],
+        &[
+            "events: filter failure reported",
+            "events: filtered reader checked",
+            "tenant: move finished: forced",
+        ],
+    );
+    next_seed_reaches(
+        "1001710",
+        &["3 x 1", "filters, Group on Home"],
+        &["group: filter failure reported", "group: lag checked after events that do not match"],
+    );
+}
+
+#[test]
+fn features_filter_trimmed_and_compacted_streams() {
+    next_seed_reaches(
+        "1004477",
+        &["filters, Retention"],
+        &["retention: filtered reader checked", "retention: trim confirmed"],
+    );
+    next_seed_reaches("1000113", &["filters, Compaction"], &["compaction: filtered reader checked"]);
+}
+
+#[test]
+fn features_deliver_jobs_through_failovers_and_report_trimmed_ones() {
+    next_seed_reaches(
+        "1007233",
+        &["survives", "filters, delivery times, trimmed, Queue on Home"],
+        &[
+            "queue: distant job reported as lost",
+            "queue: distant job waits",
+            "queue: filter failure dead-lettered",
+            "queue: job with a delivery time leased",
+            "queue: trimmed job reported",
+            "tenant: move finished: forced",
+        ],
+    );
+}
+
+#[test]
+fn features_report_compacted_and_expired_jobs() {
+    next_seed_reaches("1000492", &["delivery times, compacted, Queue"], &["queue: compacted job reported"]);
+    next_seed_reaches(
+        "1002917",
+        &["delivery times, expired, Queue"],
+        &["queue: distant job reported as lost"],
     );
 }
 

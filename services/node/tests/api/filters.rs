@@ -136,7 +136,7 @@ impl Reader {
 async fn delivers_matches_reports_failures_and_advances_past_the_rest() {
     let node = TestNode::start().await;
     node.create_stream(STREAM, 1).await;
-    let large = format!("{:100000}", "");
+    let large = " ".repeat(100_000);
     for codec in [Codec::None, Codec::Zstd] {
         let events = [
             typed_event("order", &large),

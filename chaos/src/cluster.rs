@@ -167,12 +167,23 @@ impl TestCluster {
     /// # Panics
     /// The cluster does not start.
     pub fn start_from_data(unpack: impl FnOnce(&Path)) -> Self {
+        Self::start_from_data_with_environment(unpack, Vec::new())
+    }
+
+    /// Like [`TestCluster::start_from_data`], with these environment variables for every node.
+    ///
+    /// # Panics
+    /// The cluster does not start.
+    pub fn start_from_data_with_environment(
+        unpack: impl FnOnce(&Path),
+        environment: Vec<(&'static str, PathBuf)>,
+    ) -> Self {
         let dir = new_temp_dir();
         unpack(dir.path());
         // Delete the previous run's `cluster.json`, because its reappearance signals that this run is ready.
         std::fs::remove_file(dir.path().join("cluster.json")).expect("the data includes cluster.json");
         reassign_all_ports(dir.path());
-        Self::start_dev_process(meridian_binary_path(), dir, &[], Vec::new())
+        Self::start_dev_process(meridian_binary_path(), dir, &[], environment)
     }
 
     fn start_dev_process(

@@ -78,6 +78,10 @@ impl FakeClusterClock {
     pub fn start_cluster(&self, setup: ClusterSetup<'_>, nodes: u32) -> TestCluster {
         TestCluster::start_with_environment(setup, nodes, self.clock.env_vars())
     }
+
+    pub fn start_from_data(&self, unpack: impl FnOnce(&std::path::Path)) -> TestCluster {
+        TestCluster::start_from_data_with_environment(unpack, self.clock.env_vars())
+    }
 }
 
 /// A cluster with metering enabled, and a runtime for its clients.

@@ -21,6 +21,7 @@ use meridian_sdk::v1::{self, subscribe_start::From};
 use meridian_sdk::{Client, ClientOptions};
 use serde_json::Value;
 
+use crate::metering::FakeClusterClock;
 use crate::support::kafka;
 
 const STREAMS: [&str; 3] = ["orders", "grown", "large"];
@@ -609,6 +610,37 @@ fn data_with_moved_and_restricted_streams_opens() {
     let _ =
         cluster.run_cli(&["stream", "move", "moved", "--shards", "3", "--wait", "--yes"]).assert_success();
     check_events("moved");
+}
+
+/// Opens the archive of `tests/stored/pack-messaging.sh`.
+#[test]
+fn data_with_idempotency_keys_filters_and_scheduled_jobs_opens() {
+    /// An hour after the archive's `packed-at`.
+    const START_UNIX_SECS: i64 = 1_798_974_756;
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stored/level-14-messaging.tar.gz");
+    let mut clock = FakeClusterClock::starting_at(START_UNIX_SECS);
+    let cluster = clock.start_from_data(|dir| unpack(&archive, dir));
+    let run = |command: &str, path: Option<&str>| {
+        let path = path.map(|name| cluster.test_file_path(name));
+        let mut arguments: Vec<&str> = command.split(' ').collect();
+        arguments.extend(path.iter().filter_map(|path| path.to_str()).chain(["--region", "us"]));
+        String::from_utf8(cluster.run_cli(&arguments).assert_success().stdout).expect("the output is text")
+    };
+    run("publish orders --key-field customer --idempotency-key-field id --file", Some("orders.ndjson"));
+    assert_eq!(consume(&cluster, "us", "orders", "start").len(), 7);
+    assert!(run("group show orders large", None).contains("value.id > 4"));
+    run("backup verify --against-cluster", Some("backup"));
+    let queue: Value = serde_json::from_str(&run("queue show orders reminders --json", None)).expect("JSON");
+    assert_eq!(queue["queue"]["scheduled"], 1, "{queue}");
+    clock.jump_to(START_UNIX_SECS + 7 * 24 * 3600);
+    // The shell ignores the options that `run_cli` appends.
+    let (job, cluster_file) = (cluster.test_file_path("job"), cluster.test_file_path("cluster.json"));
+    let [job_path, cluster_path] = [&job, &cluster_file].map(|path| path.to_str().expect("a path in UTF-8"));
+    let work =
+        ["queue", "work", "orders", "reminders", "--limit", "1", "--region", "us", "--cluster", cluster_path];
+    let _ =
+        cluster.run_cli(&[&work[..], &["--", "sh", "-c", "cat >\"$0\"", job_path]].concat()).assert_success();
+    assert!(std::fs::read_to_string(job).expect("the worker has run").contains("remind"));
 }
 
 /// Opens the archive of `tests/stored/pack-restores.sh`.

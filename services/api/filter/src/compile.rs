@@ -248,8 +248,9 @@ impl Compiler {
             Op::Subtract | Op::Multiply | Op::Divide | Op::Remainder => (&[Type::Number], Some(Type::Number)),
             Op::Add => (&[Type::Number, Type::Text, Type::List], None),
         };
-        let (left, first) = self.checked(left, allowed)?;
+        // Check the right operand first, so that `headers.trace-id` gets the error that explains hyphens.
         let (right, second) = self.checked(right, if operator == Op::In { CONTAINER } else { allowed })?;
+        let (left, first) = self.checked(left, allowed)?;
         if operator != Op::In && first != second && first != Type::Dynamic && second != Type::Dynamic {
             let (name, first, second) = (operator.name(), first.name(), second.name());
             let fault = format!(

@@ -199,6 +199,7 @@ fn invalid_expressions_are_refused_with_their_position() {
         ("headers.count > 5", "column 15: cannot apply `>` to a string and a number"),
         ("partition == '1'", "cannot apply `==` to a number and a string"),
         ("[1].all(x, true) && x", "unknown variable `x`"),
+        ("headers.trace-id == 'a'", "write a name with a hyphen as"),
         ("has(key)", "`has` needs a field"),
         ("key.matches(value)", "must be a string literal"),
         ("key.matches('(')", "invalid regular expression"),

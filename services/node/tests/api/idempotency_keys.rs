@@ -171,6 +171,16 @@ async fn invalid_event_fails_alone_and_leaves_its_key_unused() {
     assert_eq!(errors[0].metadata["event_index"], "4");
     assert_eq!(places(&publish(&[("unused", valid)]).await, false)[0].1, 2);
 
+    let results =
+        publish(&[("new", r#"{"price":2}"#), ("new", valid), ("new", valid), ("new", r#"{"price":3}"#)])
+            .await;
+    assert!(is_reuse(&results[0]) && is_reuse(&results[3]));
+    assert_eq!(
+        places(&results[1..3], true)[0].1,
+        1,
+        "other content earlier in the call does not hide a repeat"
+    );
+
     let misplaced = v1::Event { partition: Some(99), ..event_with_value(valid) };
     let results = send(&node, request(vec![("far".into(), misplaced)])).await.unwrap();
     assert_eq!(error_of(&results[0]).unwrap().reason, Reason::NoSuchPartition);
@@ -180,7 +190,8 @@ async fn invalid_event_fails_alone_and_leaves_its_key_unused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn key_outlives_its_event_until_the_window_ends() {
     simulate!();
-    let (node, mut stored) = (TestNode::start_with(enable_fast_retention).await, Vec::new());
+    let mut nodes = Box::pin(TestNode::start_regions(&["us", "eu"], enable_fast_retention)).await;
+    let (node, mut stored) = (nodes.remove(0), Vec::new());
     let mut settings = node.create_stream(STREAM, 1).await.settings.unwrap();
     check_and_extend(&node, &mut stored).await;
     let trim = v1::TrimStreamRequest { stream: Some(stream_ref(STREAM)), before: cursor(&node, 12, 0).await };

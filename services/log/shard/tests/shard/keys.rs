@@ -49,7 +49,7 @@ async fn store(process: &NodeProcess, key: &str, content: &str) -> Option<u64> {
     (!ack.is_duplicate).then_some(ack.base_offset.0)
 }
 
-/// Starts the node, runs `test`, and kills the node.
+/// Starts the node, runs `test`, and stops the node. The index reverts to its last flush.
 fn with_process(node: &mut SimNode, test: impl AsyncFnOnce(&NodeProcess)) {
     let runtime = runtime();
     let process = runtime.block_on(async {
@@ -59,7 +59,7 @@ fn with_process(node: &mut SimNode, test: impl AsyncFnOnce(&NodeProcess)) {
         process
     });
     drop(runtime);
-    node.kill(process);
+    node.shut_down(process);
 }
 
 #[test]
@@ -123,13 +123,13 @@ fn keys_outlive_their_events_and_free_their_space_when_they_expire() {
         })
     };
     with_process(&mut node, async |process| {
+        let mut seqs = Vec::new();
         for batch in 0..100 {
             let keys = (0..100).map(|index| HashedKey::new(&format!("{batch}-{index}"), b"")).collect();
-            publish(process, request(keys, false)).await;
+            seqs.push(publish(process, request(keys, false)).await.seq);
         }
-        // Frame 1 starts the epoch, and frame 2 is the first page.
         let is_first_batch_dropped = |process: &NodeProcess| {
-            process.host.reader().is_frame_dropped(local_shard(0), meridian_types::Seq(3)).unwrap()
+            process.index.dropped_seq_range(local_shard(0), seqs[0]).unwrap().is_some()
         };
         clean_until(process, retention(None), is_first_batch_dropped).await;
     });

@@ -14,7 +14,7 @@ use meridian_wire::v1::key_step::Action;
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::plan::{KeyUse, KeyedEvent, error_result, key_uses};
+use super::plan::{KeyUse, KeyedEvent, error_result, has_position, key_uses};
 use super::route::run_step;
 use crate::gateway::Gateway;
 use crate::gateway::key_history::KeyLayout;
@@ -27,8 +27,16 @@ pub(super) struct PendingEvent<'a> {
     /// The event's index in the request.
     pub index: usize,
     pub event: &'a KeyedEvent,
-    /// Why the event must not be stored now. It may have been stored before the stream's settings changed.
-    pub rejection: Option<Box<ApiError>>,
+    pub admission: Admission,
+}
+
+/// Whether an event may be the first to use its key.
+pub(super) enum Admission {
+    Admitted,
+    /// The event is invalid, but may have been stored before the stream's settings changed.
+    Rejected(Box<ApiError>),
+    /// An earlier event of the call has the same key and other content. The key may already be bound to this one's.
+    Rival,
 }
 
 type EventsByPartition<'p, 'a> = BTreeMap<Partition, Vec<&'p PendingEvent<'a>>>;
@@ -69,9 +77,9 @@ impl<'a> Attempt<'a> {
         attempt.look_up(pending, results).await?;
         for action in [Action::Claim, Action::Store] {
             // A batch under one key is refused as a whole.
-            let is_error =
-                |result: &&v1::EventResult| matches!(result.result, Some(v1::event_result::Result::Error(_)));
-            if is_batch && let Some(refusal) = results.iter().flatten().find(is_error).cloned() {
+            if is_batch
+                && let Some(refusal) = results.iter().flatten().find(|result| !has_position(result)).cloned()
+            {
                 results.iter_mut().for_each(|result| _ = result.get_or_insert_with(|| refusal.clone()));
             }
             pending.retain(|event| results[event.index].is_none());
@@ -110,7 +118,7 @@ impl<'a> Attempt<'a> {
         })
     }
 
-    /// Resolves the events whose keys were used in an earlier layout, and the rejected ones.
+    /// Resolves the events whose keys were used in an earlier layout, and those that are not admitted.
     async fn look_up(
         &self,
         pending: &[PendingEvent<'_>],
@@ -120,9 +128,11 @@ impl<'a> Attempt<'a> {
         let window = IdempotencyWindow::get(&self.row.settings.labels).unwrap_or_default().0;
         let has_earlier_keys = (counts.len() > 1 || self.origins.len() > 1 || self.layout.write_revision > 0)
             && !history.have_earlier_keys_expired(self.layout, window, Instant::now());
-        let groups = group(pending, |pending| match has_earlier_keys || pending.rejection.is_some() {
-            true => pending.event.possible_partitions(&counts),
-            false => BTreeSet::new(),
+        let groups = group(pending, |pending| {
+            match has_earlier_keys || !matches!(pending.admission, Admission::Admitted) {
+                true => pending.event.possible_partitions(&counts),
+                false => BTreeSet::new(),
+            }
         });
         let mut steps = Vec::new();
         for (&partition, events) in &groups {
@@ -138,13 +148,15 @@ impl<'a> Attempt<'a> {
         if has_earlier_keys && !groups.is_empty() {
             history.record_enforced(self.layout, Instant::now());
         }
-        for PendingEvent { index, event, rejection } in pending {
-            let result = uses.remove(index).and_then(|used| event.result_of(used));
-            results[*index] = match rejection {
-                Some(error) if !result.as_ref().is_some_and(|result| result.duplicate) => {
-                    Some(error_result(ApiError::clone(error)))
+        for PendingEvent { index, event, admission } in pending {
+            results[*index] = match (admission, uses.remove(index).map(|used| event.result_of(used))) {
+                (Admission::Rejected(_), Some(Some(result))) if result.duplicate => Some(result),
+                (Admission::Rejected(error), _) => Some(error_result(ApiError::clone(error))),
+                (Admission::Rival, None) => {
+                    let message = "an earlier event of this call has the same idempotency key, and has failed; try again";
+                    Some(error_result(ApiError::new(Reason::NotLeader, message)))
                 }
-                _ => result,
+                (_, result) => result.flatten(),
             };
         }
         Ok(())

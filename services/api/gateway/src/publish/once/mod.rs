@@ -19,8 +19,8 @@ use meridian_types::Partition;
 use meridian_wire::{ApiError, Reason, count_idempotent_events_and_headers, decode_message, v1};
 use tokio::time::Instant;
 
-use self::attempt::{Attempt, PendingEvent};
-use self::plan::{KeyedEvent, error_result};
+use self::attempt::{Admission, Attempt, PendingEvent};
+use self::plan::{KeyedEvent, error_result, has_position};
 use crate::gateway::Gateway;
 use crate::publish::batch::{AckPolicy, BatchMemoryPermits, BatchSource, ELECTION_WAIT_TIMEOUT};
 use crate::publish::events::{
@@ -89,20 +89,31 @@ async fn publish_events(
     ack_policy: AckPolicy,
 ) -> Result<Vec<v1::EventResult>, ApiError> {
     let mut results: Vec<Option<v1::EventResult>> = vec![None; events.len()];
-    let (mut pending, mut repeats, mut first_by_key) = (Vec::new(), Vec::new(), HashMap::new());
+    let (mut pending, mut rivals, mut repeats) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut first_by_key, mut first_by_content) = (HashMap::new(), HashMap::new());
     let is_valid = validate(gateway, &stream, events, ack_policy).await.is_ok();
     for (index, event) in events.iter().enumerate() {
-        let mut rejection = None;
         if !is_valid && let Err(error) = validate(gateway, &stream, &events[index..=index], ack_policy).await
         {
             if error.reason.is_passing() {
                 return Err(error);
             }
-            rejection = Some(Box::new(remap_error_event_indexes(error, &[index])));
+            let admission = Admission::Rejected(Box::new(remap_error_event_indexes(error, &[index])));
+            pending.push(PendingEvent { index, event, admission });
+            continue;
         }
-        match rejection.is_none().then(|| *first_by_key.entry(event.hashed.id).or_insert(index)) {
-            Some(first) if first != index => repeats.push((index, first)),
-            _ => pending.push(PendingEvent { index, event, rejection }),
+        let first = *first_by_key.entry(event.hashed.id).or_insert(index);
+        let original = match events[first].hashed == event.hashed {
+            true => first,
+            false => *first_by_content.entry((first, event.hashed.content_hash)).or_insert(index),
+        };
+        if original != index {
+            repeats.push((index, original));
+        } else if first != index {
+            rivals.push((index, first));
+            pending.push(PendingEvent { index, event, admission: Admission::Rival });
+        } else {
+            pending.push(PendingEvent { index, event, admission: Admission::Admitted });
         }
     }
     let (started_at, mut retry_until) = (Instant::now(), Instant::now() + ELECTION_WAIT_TIMEOUT);
@@ -129,9 +140,17 @@ async fn publish_events(
         pending.iter().for_each(|event| results[event.index] = Some(error_result(error.clone())));
         break;
     }
-    for (index, first) in repeats {
-        results[index] =
-            results[first].as_ref().map(|result| events[index].result_after(&events[first], result));
+    for (index, first) in rivals {
+        if results[first].as_ref().is_some_and(has_position)
+            && !results[index].as_ref().is_some_and(has_position)
+        {
+            results[index] = Some(error_result(events[index].reuse_error()));
+        }
+    }
+    for (index, original) in repeats {
+        results[index] = results[original]
+            .clone()
+            .map(|result| v1::EventResult { duplicate: has_position(&result), ..result });
     }
     let results: Option<Vec<_>> = results.into_iter().collect();
     results.ok_or_else(|| ApiError::new(Reason::Internal, "a shard did not report on every idempotency key"))

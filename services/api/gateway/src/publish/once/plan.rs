@@ -122,20 +122,11 @@ impl KeyedEvent {
         Some(v1::EventResult { result, duplicate: !used.is_new })
     }
 
-    /// Returns the event's result, given that of an earlier event of the same call that has the same key.
-    pub fn result_after(&self, first: &Self, first_result: &v1::EventResult) -> v1::EventResult {
-        let is_stored = matches!(first_result.result, Some(Outcome::Position(_)));
-        match self.has_content(first.hashed.content_hash) {
-            true => v1::EventResult { duplicate: is_stored, ..first_result.clone() },
-            false => error_result(self.reuse_error()),
-        }
-    }
-
     fn has_content(&self, content_hash: u64) -> bool {
         content_hash == self.hashed.content_hash || NodeMutant::ReusedKeyAccepted.is_enabled()
     }
 
-    fn reuse_error(&self) -> ApiError {
+    pub fn reuse_error(&self) -> ApiError {
         let message = format!(
             "idempotency key {:?} was already used for an event with another key, value, headers or partition; this \
              event was not stored. Repeat the first event unchanged, or use a new idempotency key",
@@ -143,6 +134,10 @@ impl KeyedEvent {
         );
         ApiError::new(Reason::InvalidArgument, message).with("cause", "idempotency_key_reused")
     }
+}
+
+pub(super) fn has_position(result: &v1::EventResult) -> bool {
+    matches!(result.result, Some(Outcome::Position(_)))
 }
 
 pub(super) fn error_result(error: ApiError) -> v1::EventResult {

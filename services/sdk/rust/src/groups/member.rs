@@ -22,6 +22,8 @@ use crate::SdkError;
 const MIN_HEARTBEAT_DELAY: Duration = Duration::from_millis(100);
 /// Delay before retrying a failed heartbeat or commit.
 const HEARTBEAT_AND_COMMIT_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a member that commits manually commits the offsets that its group's filter has skipped.
+const SKIPPED_OFFSETS_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
 /// The wake-up interval when nothing is due.
 const IDLE_WAKEUP_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -152,7 +154,7 @@ impl Member {
             heartbeat_in_flight: false,
             next_heartbeat_at: now,
             is_committing: false,
-            next_commit_at: now + config.commit_interval.unwrap_or(IDLE_WAKEUP_INTERVAL),
+            next_commit_at: now + config.commit_interval.unwrap_or(SKIPPED_OFFSETS_COMMIT_INTERVAL),
             commit_retry_at: now,
             application_busy_since: Some(now),
             last_delivered_lane: None,
@@ -215,7 +217,7 @@ impl Member {
         // If the application is waiting for an event, measure the poll interval from now, because an event may arrive
         // immediately.
         let poll_deadline = Some(self.application_busy_since.unwrap_or(now) + self.config.max_poll_interval);
-        let can_auto_commit = self.config.commit_interval.is_some() && !self.is_committing;
+        let can_auto_commit = self.periodic_commit_interval().is_some() && !self.is_committing;
         let commit_deadline = can_auto_commit.then_some(self.next_commit_at.max(self.commit_retry_at));
         let partition_release_deadline =
             (self.has_partitions_awaiting_release() && !self.is_committing).then_some(self.commit_retry_at);
@@ -398,9 +400,15 @@ impl Member {
         }
     }
 
+    /// An application that commits manually gets no item for filtered offsets, so it would never commit them. They count
+    /// as processed only once it has committed every event before them.
+    fn periodic_commit_interval(&self) -> Option<Duration> {
+        self.config.commit_interval.or((!self.filter.is_empty()).then_some(SKIPPED_OFFSETS_COMMIT_INTERVAL))
+    }
+
     fn is_commit_due(&mut self, now: Instant) -> bool {
         let mut is_commit_wanted = self.has_partitions_awaiting_release();
-        if let Some(interval) = self.config.commit_interval
+        if let Some(interval) = self.periodic_commit_interval()
             && now >= self.next_commit_at
         {
             is_commit_wanted = true;

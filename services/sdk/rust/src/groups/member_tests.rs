@@ -44,6 +44,8 @@ struct Fixture {
     now: Instant,
     /// The unit count that heartbeat responses report.
     unit_count: u32,
+    /// The group's filter in heartbeat responses.
+    filter: &'static str,
 }
 
 impl Fixture {
@@ -51,7 +53,7 @@ impl Fixture {
         let now = Instant::now();
         let config =
             MemberConfig { session_timeout: SESSION_TIMEOUT, max_poll_interval: 6 * SECOND, commit_interval };
-        Self { member: Member::new(config, now), now, unit_count: 0 }
+        Self { member: Member::new(config, now), now, unit_count: 0, filter: "" }
     }
 
     /// Creates a member that has joined and owns these partitions, each from offset 10.
@@ -114,7 +116,7 @@ impl Fixture {
         }
         let partitions = rows.to_vec();
         let assignment = Assignment {
-            filter: String::new(),
+            filter: self.filter.to_owned(),
             generation,
             partitions,
             cursor,
@@ -557,5 +559,22 @@ fn commits_skipped_offsets_only_after_the_events_before_them() {
     for (next_offset, expected) in [(12, 12), (13, 15)] {
         assert!(fixture.member.mark_processed(lane(0), 1, Offset(next_offset)));
         assert_eq!(fixture.pending_commit(), [(0, expected)]);
+    }
+}
+
+#[test]
+fn manual_member_commits_filtered_offsets_but_no_delivered_event() {
+    for filter in ["", "value.n > 1"] {
+        let mut fixture = Fixture { filter, ..Fixture::new(None) };
+        let heartbeat = fixture.next_heartbeat();
+        fixture.respond(heartbeat.id, 1, &[assigned_partition(0, 1)]);
+        let version = fixture.member.read_plan_version();
+        fixture.member.record_skip((lane(0), Offset(15)), version);
+        assert!(fixture.deliver(0, 16));
+        fixture.member.on_poll(fixture.now);
+        fixture.member.record_skip((lane(0), Offset(20)), version);
+        fixture.advance_clock(5 * SECOND);
+        assert_eq!(fixture.step(Input::Tick).contains(&Effect::Commit), !filter.is_empty());
+        assert_eq!(fixture.pending_commit(), [(0, 15)]);
     }
 }

@@ -183,7 +183,7 @@ async fn filter_survives_reset_restart_and_a_recreated_stream_and_older_backups_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn filter_follows_a_handover_a_takeover_and_a_failover_domain() {
+async fn filter_follows_a_handover_a_takeover_a_conversion_and_a_failover_domain() {
     simulate!();
     let mut nodes = Box::pin(TestNode::start_regions(&["us", "eu", "ap"], |_| {})).await;
     nodes[0].create_stream(STREAM, 1).await;
@@ -201,6 +201,7 @@ async fn filter_follows_a_handover_a_takeover_and_a_failover_domain() {
     assert_eq!(member_filter(&nodes[2], "b").await, FILTER);
 
     nodes[1].restart().await;
+    Box::pin(admin.convert_stream(STREAM, v1::StreamKind::Home, "us")).await.unwrap();
     Box::pin(crate::survival::survive(&nodes[0].config.listen.client.to_string(), "us")).await;
     assert_eq!(member_filter(&nodes[0], "c").await, FILTER);
 }

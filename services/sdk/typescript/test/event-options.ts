@@ -21,6 +21,12 @@ export async function checkEventOptions(t: TestContext, client: Client): Promise
     await Promise.all(numbers.map((n) => publisher.publish({ value: n, headers: { n } })));
     return publisher;
   };
+  const untilLag = async (stream: string, events: bigint) => {
+    for (let polls = 0; (await admin.groupLag(stream, 'g')).events !== events; polls++) {
+      assert.ok(polls < 1000, `the group's lag has not reached ${events}`);
+      await setTimeout(10);
+    }
+  };
   const takeJobs = async (stream: string, count: number) => {
     const [stop, jobs] = [new AbortController(), [] as { value: string; at: number }[]];
     const record = ({ value }: ConsumedEvent) => {
@@ -66,16 +72,28 @@ export async function checkEventOptions(t: TestContext, client: Client): Promise
     const member = client.groupConsumer('grouped', 'g', { filter: FILTER, commitIntervalMs: 10 });
     const received = collect(member);
     await until(() => member.partitions.length > 0);
-    for (let polls = 0; (await admin.groupLag('grouped', 'g')).events > 0n; polls++) {
-      assert.ok(polls < 1000, 'the group has not committed');
-      await setTimeout(10);
-    }
+    await untilLag('grouped', 0n);
     await member.close();
     assert.deepEqual(await received, []);
     await Promise.all(['1', '2'].map((n) => publisher.publish({ value: n, headers: { n } })));
     assert.deepEqual(valuesOf(await collect(client.groupConsumer('grouped', 'g'), 1)), ['2']);
     const other = client.groupConsumer('grouped', 'g', { filter: 'true' });
     await assert.rejects(collect(other), { reason: 'INVALID_ARGUMENT', message: /filter/ });
+  });
+
+  await t.test('a member with manual commits passes filtered events, but no uncommitted one', async () => {
+    await create('manual', '0', '2', '1');
+    await using member = client.groupConsumer('manual', 'g', {
+      filter: FILTER,
+      manualCommit: true,
+      commitIntervalMs: 10,
+    });
+    const event = await member.receive();
+    assert.equal(await member.receive({ timeoutMs: 100 }), undefined);
+    assert.ok((await admin.groupLag('manual', 'g')).events >= 2n);
+    await member.commitEvent(event!);
+    await (await client.publisher('manual')).publish({ value: '0' });
+    await untilLag('manual', 0n);
   });
 
   await t.test('a queue applies its filter, and keeps it unless it is replaced', async () => {

@@ -303,9 +303,11 @@ export class GroupConsumer<V = Buffer> extends EventReader<GroupEvent<V>> {
   }
 
   async #autoCommit(left: AbortSignal): Promise<void> {
-    while (!this.options.manualCommit) {
+    for (;;) {
       await sleep(this.#commitIntervalMs, left);
       if (left.aborted) return;
+      // With manual commits, only filtered events that directly follow the application's commit count as processed.
+      if (this.options.manualCommit && !this.#membership.assignment.filter) continue;
       await this.#tryTo('commit', (signal) => this.#membership.commit(this.#announced, signal));
     }
   }

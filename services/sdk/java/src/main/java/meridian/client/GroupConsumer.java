@@ -26,6 +26,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
   private final Client client;
   private final HeartbeatRequest template;
   private final long commitIntervalMs;
+  private final boolean isAutoCommit;
   private final Consumer<List<Integer>> onAssigned;
   private final Consumer<List<Integer>> onRevoked;
   private final Consumer<List<Integer>> onLost;
@@ -51,6 +52,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     client = builder.client;
     template = builder.template.setMember(UUID.randomUUID().toString()).build();
     commitIntervalMs = builder.commitIntervalMs;
+    isAutoCommit = builder.isAutoCommit;
     onAssigned = builder.onAssigned;
     onRevoked = builder.onRevoked;
     onLost = builder.onLost;
@@ -64,13 +66,14 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
   private GroupConsumer join() {
     member.join();
     client.register(this, this::close);
-    if (commitIntervalMs > 0) {
-      Time.daemon("commit").newThread(() -> {
-        while (!Time.await(member.ended, commitIntervalMs)) {
+    Time.daemon("commit").newThread(() -> {
+      while (!Time.await(member.ended, commitIntervalMs)) {
+        // With manual commits, only filtered events that directly follow the application's commit count as processed.
+        if (isAutoCommit || !state.filter.isEmpty()) {
           commitOrLog();
         }
-      }).start();
-    }
+      }
+    }).start();
     return this;
   }
 
@@ -174,7 +177,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
         boolean hasChanged;
         synchronized (state) {
           reader = Thread.currentThread();
-          state.onPoll(commitIntervalMs > 0, Time.nowMs());
+          state.onPoll(isAutoCommit, Time.nowMs());
           if (closer != null) {
             return null;
           }
@@ -231,7 +234,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
       if (state.deliver(gap.lane(), gap.next(), Time.nowMs())) {
         // A gap for which the application's own handler throws is not processed.
         if (gapPolicy != null) {
-          state.onPoll(commitIntervalMs > 0, Time.nowMs());
+          state.onPoll(isAutoCommit, Time.nowMs());
         }
         throw gap;
       }
@@ -246,8 +249,8 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
 
   /** Makes commits include offsets without events. Otherwise the group would report a gap once retention deletes them. */
   private void passSkipped(Lane lane, long nextOffset) {
-    if (state.deliver(lane, nextOffset, Time.nowMs())) {
-      state.onPoll(commitIntervalMs > 0, Time.nowMs());
+    if (state.skip(lane, nextOffset, Time.nowMs())) {
+      state.onPoll(isAutoCommit, Time.nowMs());
     }
   }
 
@@ -367,8 +370,8 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     private final HeartbeatRequest.Builder template = HeartbeatRequest.newBuilder().setSessionTimeoutMs(10_000).setHost(QueueWorker.HOST);
     private long maxHandlingMs = 300_000;
     private long retryTimeoutMs = Cluster.OUTAGE_TIMEOUT_MS;
-    /** 0 disables auto-commit. */
     private long commitIntervalMs = 5000;
+    private boolean isAutoCommit = true;
     private Consumer<List<Integer>> onAssigned = partitions -> {};
     private Consumer<List<Integer>> onRevoked = partitions -> {};
     private Consumer<List<Integer>> onLost = partitions -> {};
@@ -435,12 +438,13 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     /** Sets the auto-commit interval. The default is 5 s. */
     public Builder commitInterval(Duration interval) {
       commitIntervalMs = Arguments.timeout("commitInterval", interval).toMillis();
+      isAutoCommit = true;
       return this;
     }
 
-    /** Disables auto-commit, so that only {@link GroupConsumer#commit()} and {@link GroupConsumer#commitEvent} commit. */
+    /** Disables auto-commit, so that only {@link GroupConsumer#commit()} and {@link GroupConsumer#commitEvent} commit delivered events. */
     public Builder manualCommit() {
-      commitIntervalMs = 0;
+      isAutoCommit = false;
       return this;
     }
 

@@ -52,7 +52,7 @@ final class GroupState {
   long streamId;
   int streamPartitions;
   /** The group's filter, or an empty string. */
-  String filter = "";
+  volatile String filter = "";
   long generation;
   /** Send time of the last answered heartbeat, or 0 if the member has to join. */
   long renewedMs;
@@ -207,6 +207,18 @@ final class GroupState {
     return true;
   }
 
+  /** Like {@link #deliver}, for offsets without events. With a filter, they count as processed if all earlier events do. */
+  boolean skip(Lane lane, long nextOffset, long nowMs) {
+    Assignment assignment = announced.get(lane.partition());
+    Progress before = assignment == null ? null : assignment.lanes.get(lane);
+    boolean isProcessed = !filter.isEmpty() && (before == null || before.processed >= before.delivered);
+    boolean isReadable = deliver(lane, nextOffset, nowMs);
+    if (isReadable && isProcessed) {
+      current.processed = nextOffset;
+    }
+    return isReadable;
+  }
+
   /** Records that the application receives a delivered event. Returns true if this member or another may have processed it before. */
   boolean onReceived(ConsumedEvent event) {
     AssignedPartition row = announced.get(event.lane().partition()).latest;
@@ -258,7 +270,9 @@ final class GroupState {
     Assignment assignment = announced.get(event.lane().partition());
     Progress progress = assignment == null ? null : assignment.lanes.get(event.lane());
     if (progress != null && event.offset() < progress.delivered) {
-      progress.processed = Math.max(progress.processed, event.offset() + 1);
+      // The filtered events that follow the last received one need no commit of their own.
+      boolean isLast = !filter.isEmpty() && event.offset() + 1 >= receivedEnds.getOrDefault(event.lane(), 0L);
+      progress.processed = Math.max(progress.processed, isLast ? progress.delivered : event.offset() + 1);
     }
   }
 

@@ -126,6 +126,20 @@ class ClientTest {
   }
 
   @Test
+  void manualCommitsPassFilteredEventsButNoUncommittedOne() {
+    publishNumbers("0", "2", "1");
+    GroupConsumer member = client.group(stream, "g").filter(FILTER).commitInterval(Duration.ofMillis(10)).manualCommit().build();
+    ConsumedEvent event = member.iterator().next();
+    assertNull(member.poll(Duration.ofMillis(100)));
+    assertTrue(client.groups().lag(stream, "g").events() >= 2);
+    member.commitEvent(event);
+    publishNumbers("0");
+    do {
+      assertNull(member.poll(Duration.ofMillis(20)));
+    } while (client.groups().lag(stream, "g").events() > 0);
+  }
+
+  @Test
   void queueKeepsItsFilterUnlessItIsReplaced() throws InterruptedException {
     publishNumbers("1", "2");
     client.queues().ensure(stream, "q", QueueSettings.defaults().withFilter(FILTER).withMaxTries(2));

@@ -244,6 +244,26 @@ fn warn_of_empty_fields(document: &Value, warnings: &mut Vec<String>) {
     }
 }
 
+/// Finds the filters that start with an unquoted `!`. YAML would drop their first word as a tag, and keep the rest.
+fn find_tagged_filters(text: &str) -> impl Iterator<Item = (u64, String)> {
+    let mut previous = "";
+    (1..).zip(text.lines()).filter_map(move |(number, line)| {
+        let code = line.split('#').next().unwrap_or_default().trim();
+        let value = match code.split_once("filter:") {
+            Some((before, value)) if before.is_empty() || before.trim_end().ends_with(['{', ',']) => value,
+            _ if previous == "filter:" => code,
+            _ => "",
+        };
+        previous = if code.is_empty() { previous } else { code };
+        (value.trim_start().starts_with('!') && !value.trim_start().starts_with("!!str ")).then(|| {
+            (
+                number,
+                "a filter that starts with `!` must be in quotes, because YAML reads it as a tag".to_owned(),
+            )
+        })
+    })
+}
+
 pub(crate) fn parse_yaml_file(text: &str) -> ParsedFile {
     // Lift the YAML parser's size limits, which by default allow only 1,024 documents. The limits on aliases and
     // nesting remain.
@@ -252,6 +272,7 @@ pub(crate) fn parse_yaml_file(text: &str) -> ParsedFile {
         serde_saphyr::options! { budget: budget, with_snippet: false }
     };
     let mut contents = ParsedFile::default();
+    contents.errors.extend(find_tagged_filters(text));
     // A typed spec does not distinguish an empty field from an omitted one.
     for document in serde_saphyr::from_multiple_with_options::<Value>(text, options()).unwrap_or_default() {
         warn_of_empty_fields(&document, &mut contents.warnings);
@@ -285,6 +306,18 @@ mod tests {
     use super::*;
 
     const STREAM: &str = "apiVersion: meridian.dev/v1alpha1\nkind: MeridianStream\nmetadata:\n  name: orders\nspec:\n  partitions: 8\n";
+
+    #[test]
+    fn negated_filter_must_be_quoted() {
+        for (text, lines) in [
+            ("spec:\r\n  filter: !has(headers.type) && key == 'a'", &[2][..]),
+            ("spec: {stream: a, filter: !has(value.a)}", &[1]),
+            ("filter:\n  # Not refunds.\n  !has(headers.type)", &[3]),
+            ("filter: '!has(value.a)'\nfilter: key != 'a'\n# filter: !a\nfilter: >\n  !has(value.a)", &[]),
+        ] {
+            assert_eq!(find_tagged_filters(text).map(|(line, _)| line).collect::<Vec<_>>(), lines, "{text}");
+        }
+    }
 
     #[test]
     fn accepts_files_as_people_and_kubectl_write_them() {

@@ -11,7 +11,7 @@ use crate::pattern::Pattern;
 /// Limits nested brackets, and the length of a chain such as `a.b.c` or `a + b + c`.
 const MAX_NESTING_DEPTH: u16 = 32;
 const MAX_PATTERNS: usize = 16;
-/// Error messages quote the expression, and list the tokens that the parser expected.
+/// Error messages quote the expression.
 const MAX_SYNTAX_FAULT_CHARS: usize = 200;
 
 const VARIABLES: [(&str, Variable, Type); 8] = [
@@ -82,7 +82,11 @@ fn syntax_error(errors: &ParseErrors) -> FilterError {
         format!("the expression is nested more than {MAX_NESTING_DEPTH} levels deep; simplify it")
     } else {
         let message = first.map_or("", |error| &error.msg).replace("Syntax error", "syntax error");
-        message.chars().take(MAX_SYNTAX_FAULT_CHARS).collect()
+        let fault = message.split(" expecting {").next().unwrap_or_default().replace("'<EOF>'", "at the end");
+        let fault: String = fault.chars().take(MAX_SYNTAX_FAULT_CHARS).collect();
+        format!(
+            "{fault}; write conditions as in `headers.type == \"refund\" && (value.amount > 100 || !has(key.id))`"
+        )
     };
     FilterError::Invalid { position: position.filter(|(line, _)| *line > 0), fault }
 }

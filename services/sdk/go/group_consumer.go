@@ -50,7 +50,8 @@ type GroupOptions struct {
 	SessionTimeout time.Duration
 	// CommitEvery is the auto-commit interval. The default is 5 s.
 	CommitEvery time.Duration
-	// ManualCommit disables auto-commit. Offsets are then committed only by Commit and CommitEvent.
+	// ManualCommit disables auto-commit. Offsets are then committed only by Commit and CommitEvent. A group with a filter still
+	// moves past the omitted events and gaps that directly follow a committed event.
 	ManualCommit bool
 	// MaxHandling is the time limit for processing one event. A member that exceeds it loses its partitions. The default is 5 min.
 	MaxHandling time.Duration

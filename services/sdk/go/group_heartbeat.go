@@ -34,9 +34,7 @@ func (g *GroupConsumer) join(ctx context.Context) error {
 	memberCtx, stop := context.WithCancel(g.client.ctx)
 	g.stop = stop
 	g.tasks.Go(func() { g.heartbeatLoop(memberCtx) })
-	if !g.options.ManualCommit {
-		g.tasks.Go(func() { g.autoCommitLoop(memberCtx) })
-	}
+	g.tasks.Go(func() { g.autoCommitLoop(memberCtx) })
 	return nil
 }
 
@@ -191,7 +189,13 @@ func (g *GroupConsumer) leave(ctx context.Context) error {
 
 func (g *GroupConsumer) autoCommitLoop(ctx context.Context) {
 	for sleep(ctx, g.options.CommitEvery) {
-		g.commitOrLog(ctx)
+		g.mu.Lock()
+		// An application that commits manually never sees the events that the filter omits, so it cannot commit them.
+		isDue := !g.options.ManualCommit || g.member.filter != ""
+		g.mu.Unlock()
+		if isDue {
+			g.commitOrLog(ctx)
+		}
 	}
 }
 

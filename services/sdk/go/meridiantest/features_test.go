@@ -125,6 +125,20 @@ func TestCommitEventIncludesOmittedEventsAfterIt(t *testing.T) {
 	})
 }
 
+func TestManualMemberCommitsOnlyOmittedEvents(t *testing.T) {
+	run(t, 1, func(f fixture) {
+		f.defineLarge()
+		f.publish("1", "2", "200", "3")
+		member := f.member(meridian.GroupOptions{Filter: large, ManualCommit: true})
+		f.expect(f.read(member), "200")
+		time.Sleep(time.Minute)
+		if lag := f.lag("billing"); lag != 2 {
+			f.t.Errorf("the lag is %d, want 2", lag)
+		}
+		f.check(member.Close(f.t.Context()))
+	})
+}
+
 func TestFilteredQueue(t *testing.T) {
 	run(t, 1, func(f fixture) {
 		f.defineLarge()

@@ -38,6 +38,17 @@ def test_group_commits_past_other_events_and_keeps_its_filter(client):
         next(member)
 
 
+def test_manual_member_commits_only_omitted_events(client, monkeypatch):
+    monkeypatch.setattr("meridian_sdk._membership._COMMIT_INTERVAL", 0.01)
+    fill(client, "s", "1", "2", "200", "3")
+    with client.group_consumer("s", "g", filter=LARGE, commit_every=None) as member:
+        event = next(member)
+        until(lambda: not member.poll(0.05) and client.group_lag("s", "g").events == 2)
+        member.commit(event)
+        fill(client, "s", "4")
+        until(lambda: not member.poll(0.01) and client.group_lag("s", "g").events == 0)
+
+
 def test_queue_keeps_its_filter_and_dead_letters_failures(fake, client):
     client.ensure_queue("s", "q", filter=LARGE)
     client.put_queue("s", "q", max_tries=1)

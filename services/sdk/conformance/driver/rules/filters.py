@@ -60,10 +60,10 @@ async def filtered_consumer(trial: Trial) -> None:
 
 @rule
 async def filtered_group(trial: Trial) -> None:
-    """A group commits past other events, even if none matches. Its filter applies to all members."""
+    """A group commits past other events, even if none matches and commits are manual. All members use its filter."""
     await trial.create()
     await publish_amounts(trial, 1, 2)
-    member = trial.reader("group", filter=LARGE)
+    member = trial.reader("group", filter=LARGE, manual_commit=True)
     await until_no_lag(trial)
     require(not member.events, f"the member got {member.events}")
     closed = await trial.reader("group", filter="int(headers.amount) > 1").ended()

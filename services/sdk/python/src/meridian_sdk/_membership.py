@@ -22,6 +22,7 @@ from .errors import UNAVAILABLE, MeridianError, PartitionsLostError, SettingsErr
 from .reasons import Reason
 
 Hook = Callable[[list[int]], object] | None
+_COMMIT_INTERVAL = 5
 _SCOPES = {None: 0, "region": proto.GROUP_SCOPE_REGION, "global": proto.GROUP_SCOPE_GLOBAL}
 
 
@@ -30,7 +31,7 @@ class GroupConfig(ReaderConfig):
     scope: Literal["region", "global"] | None = None
     instance: str | None = None
     session_timeout: float = 10
-    commit_every: float | None = 5
+    commit_every: float | None = _COMMIT_INTERVAL
     max_handling: float = 300
     on_assigned: Hook = None
     on_revoked: Hook = None
@@ -170,9 +171,11 @@ class Membership(Resource):
             await self._wakeup.wait(0.1)
 
     async def _auto_commit(self) -> None:
-        while self._config.commit_every:
-            await asyncio.sleep(self._config.commit_every)
-            await self.try_commit(None)
+        while True:
+            await asyncio.sleep(self._config.commit_every or _COMMIT_INTERVAL)
+            # An application that commits manually never sees the events that the filter omits.
+            if self._config.commit_every or self.member.filter:
+                await self.try_commit(None)
 
     async def try_commit(self, timeout: float | None) -> None:
         """Commits, and only logs a failure: the commit is repeated, or the events are redelivered."""

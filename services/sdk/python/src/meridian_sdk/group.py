@@ -33,7 +33,7 @@ class GroupOptions(ReaderOptions, total=False):
     session_timeout: float
     """A member that sends no heartbeat for this long loses its partitions. Defaults to 10."""
     commit_every: float | None
-    """The auto-commit interval. Defaults to 5. With None, only `commit` commits."""
+    """The auto-commit interval. Defaults to 5. With None, only `commit` commits delivered events."""
     max_handling: float
     """A member that does not ask for the next event for this long loses its partitions. Defaults to 300."""
     on_assigned: Hook

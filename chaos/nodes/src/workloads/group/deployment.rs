@@ -22,6 +22,8 @@ const STOP_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limits the delivery times of the jobs that are published after the faults.
 const MAX_DRAIN_DELAY_MS: u64 = 2000;
+/// An idle member has made its last commit after this time.
+const FINAL_COMMIT_TIME: Duration = Duration::from_secs(2);
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One member or worker, from its start until it stops.
@@ -189,7 +191,8 @@ impl<'a> Deployment<'a> {
         }
         self.writer.max_delay_ms.set(0);
         if context.cluster.plan.has_filters() {
-            // No instance receives these last events, but the positions must pass them.
+            // The positions must pass these last events, although no instance receives them or commits again.
+            sleep(FINAL_COMMIT_TIME).await;
             self.writer.use_for_filters(&[Content::Sale]);
             self.writer.publish_markers().await;
             self.writer.count("lag checked after events that do not match");

@@ -355,7 +355,7 @@ fn features_report_compacted_and_expired_jobs() {
 #[test]
 fn features_with_a_deliberate_bug_are_caught() {
     for (mutant, invariant) in [
-        ("ReusedKeyAccepted", "IdempotencyKeysAreUnique"),
+        ("ReusedKeyAccepted", "AcknowledgedEventsSurvive"),
         ("FilterFailureHidden", "FilterFailuresAreReported"),
         ("ScheduledJobsForgotten", "LossesAreReported"),
     ] {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_batch::{DELIVER_AT_HEADER, Header, delivery_delay};
+use meridian_batch::{DELIVER_AT_HEADER, DeliveryTimeError, Header, delivery_delay};
 use meridian_types::{Clock as _, Hlc, Lane, Offset, Partition, SystemClock, Timestamp};
 use meridian_wire::{ApiError, Reason};
 
@@ -88,8 +88,10 @@ impl Event {
         };
         let delivery_time = headers.iter().rfind(|header| header.key == DELIVER_AT_HEADER);
         if let Some(value) = delivery_time.and_then(|header| header.value.as_ref()) {
-            delivery_delay(value, SystemClock.now())
-                .map_err(|error| refuse(Reason::BadBatch, error.to_string()))?;
+            delivery_delay(value, SystemClock.now()).map_err(|error| match error {
+                DeliveryTimeError::TooFarAhead { .. } => refuse(Reason::InvalidArgument, error.to_string()),
+                _ => refuse(Reason::BadBatch, error.to_string()),
+            })?;
         }
         let key_index = headers.iter().position(|header| header.key == IDEMPOTENCY_KEY_PSEUDO_HEADER);
         let parse_key = |index: usize| {

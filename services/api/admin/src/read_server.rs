@@ -14,7 +14,7 @@ use meridian_groups::peer_requests::handle_peer_group_request;
 use meridian_reads::log_ends::{local_applied_ends, local_stored_ends};
 use meridian_region::Region;
 use meridian_shard::LaneRange;
-use meridian_storage::key_page::HASHED_KEY_BYTES;
+use meridian_storage::index::key_page::HASHED_KEY_BYTES;
 use meridian_types::{Lane, NodeId, Offset, ShardId, StreamId, TenantId, Timestamp};
 use meridian_wire::{ApiError, MAX_PUBLISH_EVENTS, Reason, v1};
 use parking_lot::Mutex;

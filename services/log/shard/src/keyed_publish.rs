@@ -3,11 +3,9 @@
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 
-use meridian_storage::index::{IndexError, KeyMatches, LaneKeys, has_key_pages};
-use meridian_storage::key_page::{HashedKeys, KeyId, KeyPage};
-use meridian_types::{Lane, Seq, ShardId, StreamId, Timestamp};
-
-use crate::LogReader;
+use meridian_storage::index::KeyMatches;
+use meridian_storage::index::key_page::{HashedKeys, KeyId, KeyPage};
+use meridian_types::{Lane, Seq, Timestamp};
 
 /// The keys of a [`ShardPublishRequest`](crate::ShardPublishRequest): one for each event, or any number to claim if the
 /// request has no events.
@@ -39,19 +37,6 @@ impl PublishKeys {
             indexes.iter().any(|&(index, page_index)| self.conflicts_with(index, &stored.page, page_index))
         })
     }
-}
-
-/// Returns the idempotency keys of a stored lane.
-pub fn lane_keys(reader: &LogReader, shard: ShardId, lane: Lane) -> LaneKeys<'_> {
-    LaneKeys { index: reader.index(), shard, lane }
-}
-
-/// Whether this node's replica of `shard` has any idempotency keys of a stream.
-///
-/// # Errors
-/// Fails if the index cannot be read.
-pub fn has_stream_keys(reader: &LogReader, shard: ShardId, stream: StreamId) -> Result<bool, IndexError> {
-    has_key_pages(reader.index(), shard, stream)
 }
 
 /// The pages that a leader has appended in its epoch.

@@ -30,6 +30,7 @@ pub mod histories;
 mod host;
 mod invariants;
 mod io;
+mod key_reads;
 mod keyed_publish;
 mod lane_starts;
 mod lanes_summary;
@@ -81,7 +82,8 @@ pub use io::{
     ReplicaEffect, ReplicaInput, ReplicationError, RequestId, ShardElectionResult, ShardPublishRequest,
     StoreStateRowsRequest,
 };
-pub use keyed_publish::{PublishKeys, has_stream_keys, lane_keys};
+pub use key_reads::{has_stream_keys, lane_keys};
+pub use keyed_publish::PublishKeys;
 pub use lane_starts::expired_prefixes;
 pub use log_compaction::{LaneCompaction, LogCompactionError, LogCompactionReport};
 pub use marks::LogPositions;

@@ -13,7 +13,6 @@ pub mod frame;
 pub mod identity;
 pub mod index;
 mod invariants;
-pub mod key_page;
 mod location;
 pub mod partition_barrier;
 mod priority;

@@ -7,7 +7,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use meridian_mirror::split_frames;
 use meridian_reads::local_replicas::run_blocking;
 use meridian_shard::{ShardHandle, gap_frame, lane_keys};
-use meridian_storage::key_page::KeyPage;
+use meridian_storage::index::key_page::KeyPage;
 use meridian_storage::{Frame, StateRow};
 use meridian_types::{Hlc, Lane, NodeId, Offset, ShardId};
 use meridian_wire::v1::copy_step::Action;

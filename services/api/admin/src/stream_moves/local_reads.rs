@@ -5,7 +5,7 @@ use meridian_reads::local_replicas::run_blocking;
 use meridian_reads::stale_values::is_lane_stale;
 use meridian_shard::lane_keys;
 use meridian_storage::Frame;
-use meridian_storage::key_page::KeyPage;
+use meridian_storage::index::key_page::KeyPage;
 use meridian_storage::partition_barrier::BarrierRowKind;
 use meridian_types::checksum::crc32c;
 use meridian_types::{Lane, NodeId, Offset, ProducerId};

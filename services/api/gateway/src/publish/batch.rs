@@ -35,7 +35,7 @@ use crate::publish::contract::{
 use crate::publish::delivery_times::DeliveryTimeLimits;
 use crate::publish::errors::SUGGESTED_RETRY_DELAY;
 pub use crate::publish::errors::batch_error_to_api;
-pub(crate) use crate::publish::errors::publish_error_to_api;
+pub(crate) use crate::publish::errors::{deadline_exceeded_error, publish_error_to_api, queue_full_error};
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
 use crate::publish::route::{
@@ -50,21 +50,6 @@ const DEFAULT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a batch waits for its shard to elect a leader before the publish fails with NOT_LEADER.
 pub(super) const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Returns the error for a shard queue that stayed full until the client's deadline.
-pub(crate) fn queue_full_error() -> ApiError {
-    let message = "cannot publish the batch: the shard's queue stayed full until the deadline. Try again; nothing was stored";
-    ApiError::new(Reason::DeadlineExceeded, message).retry_after(SUGGESTED_RETRY_DELAY)
-}
-
-/// Returns the error for a batch whose outcome is unknown at the client's deadline.
-pub(crate) fn deadline_exceeded_error() -> ApiError {
-    ApiError::new(
-        Reason::DeadlineExceeded,
-        "the publish timed out before the batch was confirmed as durable; the batch may still be stored. \
-         To avoid duplicates, retry only with the same producer id and sequence number",
-    )
-}
 
 /// The memory-budget permits that a batch keeps while the node has it in memory.
 #[derive(Default)]

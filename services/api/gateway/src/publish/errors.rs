@@ -60,3 +60,18 @@ pub(crate) fn publish_error_to_api(error: PublishError) -> ApiError {
         },
     }
 }
+
+/// Returns the error for a shard queue that stayed full until the client's deadline.
+pub(crate) fn queue_full_error() -> ApiError {
+    let message = "cannot publish the batch: the shard's queue stayed full until the deadline. Try again; nothing was stored";
+    ApiError::new(Reason::DeadlineExceeded, message).retry_after(SUGGESTED_RETRY_DELAY)
+}
+
+/// Returns the error for a batch whose outcome is unknown at the client's deadline.
+pub(crate) fn deadline_exceeded_error() -> ApiError {
+    ApiError::new(
+        Reason::DeadlineExceeded,
+        "the publish timed out before the batch was confirmed as durable; the batch may still be stored. \
+         To avoid duplicates, retry only with the same producer id and sequence number",
+    )
+}

@@ -1,13 +1,14 @@
 //! Appends a leader's key pages, each directly before its batch (docs/internals/idempotency-keys.md).
 
+use meridian_storage::index::key_page::KeyPage;
 use meridian_storage::index::{IndexError, StoredKeyPage, last_keyed_batch};
-use meridian_storage::key_page::KeyPage;
 use meridian_storage::{FrameKind, StateRow};
 use meridian_types::{Lane, Timestamp};
 
 use super::ShardTaskState;
 use crate::invariants::next_hlc;
-use crate::keyed_publish::{PublishKeys, lane_keys};
+use crate::key_reads::lane_keys;
+use crate::keyed_publish::PublishKeys;
 use crate::{
     AppendContext, BatchPosition, ReplicaInput, ShardKind, ShardPublishRequest, StoreStateRowsRequest,
 };

@@ -8,7 +8,7 @@ use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_shard::{LaneRetention, PublishAck, PublishKeys, ShardPublishRequest, lane_keys};
 use meridian_storage::StateRow;
 use meridian_storage::index::MemoryKeyValueStore;
-use meridian_storage::key_page::{HashedKey, HashedKeys, KeyPage};
+use meridian_storage::index::key_page::{HashedKey, HashedKeys, KeyPage};
 use meridian_types::settings::IdempotencyWindow;
 use meridian_types::{Hlc, Lane, Offset, TenantId, Timestamp};
 

@@ -5,6 +5,7 @@ use std::collections::btree_map::Entry;
 
 use meridian_types::{Lane, ShardId, StreamId, Timestamp};
 
+use super::key_page::{HASHED_KEY_BYTES, HashedKeys};
 use super::key_rows::{
     StoredKeyPage, invalid_row, page_key, parse_pointer, pointer_key, read_page, shard_row_key,
 };
@@ -12,7 +13,6 @@ use super::keys::{self, Family, KEY_PAGE_TAG, LAST_KEYED_BATCH_TAG};
 use super::typed::lock_stripe_index;
 use super::{Index, IndexError, KeyRange, KvBatch, ScanDirection};
 use crate::frame::FRAME_HEADER_BYTES;
-use crate::key_page::{HASHED_KEY_BYTES, HashedKeys};
 
 /// Number of keys that are deleted at a time. Frames of the shard cannot be applied meanwhile.
 const KEYS_EXPIRED_PER_WRITE: usize = 512;
@@ -169,8 +169,8 @@ mod tests {
     use meridian_types::{Hlc, LogEpoch, Offset, Origin, Partition, RegionId, Seq, ShardNo, TenantId};
 
     use super::*;
+    use crate::index::key_page::{HashedKey, KeyPage};
     use crate::index::{FrameIndexUpdate, MemoryKeyValueStore};
-    use crate::key_page::{HashedKey, KeyPage};
     use crate::{ChainHash, Frame, FrameHeader, FrameKind, FrameLocation, StateRow};
 
     const SHARD: ShardId = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(0) };

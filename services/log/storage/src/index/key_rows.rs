@@ -1,4 +1,4 @@
-//! Writes [key pages](crate::key_page) to the index when their frames are applied, with a row for each key that points
+//! Writes [key pages](crate::index::key_page) to the index when their frames are applied, with a row for each key that points
 //! to the key's latest page.
 
 use std::collections::BTreeMap;
@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use meridian_types::{Lane, Seq, ShardId};
 
+use super::key_page::{KEY_PAGE_ROW_KIND, KeyId, KeyPage};
 use super::keys::{self, Family, IDEMPOTENCY_KEY_TAG, KEY_PAGE_TAG, LAST_KEYED_BATCH_TAG};
 use super::{IndexError, KeyValueStore, KvBatch, RowError};
-use crate::key_page::{KEY_PAGE_ROW_KIND, KeyId, KeyPage};
 use crate::state_row::StateRow;
 
 /// An applied page, and the seq of the frame that last wrote it.

@@ -91,7 +91,7 @@ pub const OPEN_TRANSACTIONS_KEY_TAG: u8 = 6;
 /// First key byte of an aborted transaction in the `cursors` column family.
 pub const ABORTED_TRANSACTION_KEY_TAG: u8 = 7;
 
-/// First key byte of a [key page](crate::key_page) in the `cursors` column family.
+/// First key byte of a [key page](crate::index::key_page) in the `cursors` column family.
 pub const KEY_PAGE_TAG: u8 = 19;
 
 /// First key byte of the pointer from an idempotency key to its page in the `cursors` column family.

@@ -21,6 +21,7 @@ mod deferred;
 mod deletion_log;
 mod erase;
 mod error;
+pub mod key_page;
 mod key_queries;
 mod key_rows;
 pub mod keys;

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use meridian_types::ShardId;
 
+use super::key_page::KeyPage;
 use super::key_rows::page_key;
 use super::keys::Family;
 use super::state_rows::{SEQ_PREFIX_BYTES, split_seq_and_value, state_row_key};
 use super::{Index, IndexError, KeyRange, ScanDirection};
 use crate::Frame;
-use crate::key_page::KeyPage;
 use crate::state_row::StateRow;
 
 impl Index {

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use meridian_types::{Seq, ShardId};
 
+use super::key_page::KeyPage;
 use super::key_rows::{StoredKeyPage, write_key_pages};
 use super::keys::{self, Family};
 use super::rows::find_locations_row;
 use super::{IndexError, KeyRange, KeyValueStore, KvBatch, RowError, ScanDirection};
 use crate::FrameLocation;
-use crate::key_page::KeyPage;
 use crate::partition_barrier::BarrierRowKind;
 use crate::state_row::StateRow;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::future::{join_all, try_join_all};
 use meridian_metadata::catalog::StreamRow;
-use meridian_storage::key_page::HashedKeys;
+use meridian_storage::index::key_page::HashedKeys;
 use meridian_types::home::StreamHome;
 use meridian_types::settings::{IdempotencyWindow, Setting as _};
 use meridian_types::{Lane, Origin, Partition, StreamId};

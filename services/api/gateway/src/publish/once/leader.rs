@@ -11,8 +11,8 @@ use meridian_shard::{
     KeyPartitioning, PublishAck, PublishError, PublishKeys, PublishRejection, RequestId, ShardHandle,
     ShardPublishRequest, lane_keys,
 };
+use meridian_storage::index::key_page::HashedKeys;
 use meridian_storage::index::{KeyMatches, StoredKeyPage};
-use meridian_storage::key_page::HashedKeys;
 use meridian_types::settings::{IdempotencyWindow, Setting as _};
 use meridian_types::{Lane, Offset, Seq, Timestamp};
 use meridian_wire::v1::key_step::Action;

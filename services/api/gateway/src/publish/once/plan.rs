@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::BufMut as _;
 use meridian_batch::{DELIVER_AT_HEADER, Event};
-use meridian_storage::key_page::HashedKey;
+use meridian_storage::index::key_page::HashedKey;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Partition, partition_for_key};
 use meridian_wire::v1::event_result::Result as Outcome;

@@ -13,7 +13,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use meridian_types::{Hlc, Lane, Offset};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::index::keys::{lane_and_number_key, parse_lane_and_number_key};
+use super::keys::{lane_and_number_key, parse_lane_and_number_key};
 use crate::state_row::StateRow;
 
 /// The first byte of a page's row key.

@@ -2,13 +2,19 @@
 
 use std::time::Duration;
 
-use meridian_batch::{BatchLimits, DELIVER_AT_HEADER, delivery_delay, validate_fix_and_decode_batch};
+use meridian_batch::{
+    BatchLimits, DELIVER_AT_HEADER, DeliveryTimeError, delivery_delay, parse_delivery_time,
+    validate_fix_and_decode_batch,
+};
 use meridian_metadata::catalog::{FeatureLevel, StreamRow};
 use meridian_types::{Timestamp, format_exact_duration};
 use meridian_wire::{ApiError, Reason};
 
 use super::errors::batch_error_to_api;
 use crate::gateway::Gateway;
+
+/// A smaller number is a time in 1970, and so almost certainly a duration. 0 means at once.
+const MIN_DELIVERY_TIME_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 
 /// Maximum number of events that an error lists, which keeps it within gRPC's size limit for trailers.
 const MAX_EVENTS_LISTED_IN_ERROR: usize = 100;
@@ -35,6 +41,9 @@ impl DeliveryTimeLimits {
     /// Checks the value of one event's header, and describes its fault.
     pub(crate) fn check(&self, value: &[u8]) -> Result<(), String> {
         let delay = delivery_delay(value, self.now).map_err(|error| error.to_string())?;
+        if let Ok(Timestamp(number @ 1..MIN_DELIVERY_TIME_MS)) = parse_delivery_time(value) {
+            return Err(DeliveryTimeError::WrongUnit { value: number, unit: "a duration" }.to_string());
+        }
         match self.retention {
             _ if delay.is_zero() => Ok(()),
             _ if !self.is_supported => {
@@ -91,6 +100,7 @@ mod tests {
     fn future_time_needs_the_feature_level_and_enough_retention() {
         assert_eq!(ONE_HOUR.check(b"2026-06-15T12:59:59Z"), Ok(()));
         assert!(ONE_HOUR.check(b"2026-06-15T13:00:00Z").unwrap_err().contains("retention of 1h"));
+        assert!(ONE_HOUR.check(b"60000").unwrap_err().contains("looks like a duration"));
         let before_upgrade = DeliveryTimeLimits { is_supported: false, ..ONE_HOUR };
         assert_eq!(before_upgrade.check(b"2026-06-15T12:00:00Z"), Ok(()));
         assert!(before_upgrade.check(b"2026-06-15T12:00:01Z").unwrap_err().contains("feature level 14"));

@@ -510,9 +510,9 @@ async fn newer_format_is_rejected_and_not_pruned() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
     archive.commit_backup(&test_manifest(1, 1000, &[])).await.unwrap();
-    std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":3,"parts":[]}"#).unwrap();
+    std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":4,"parts":[]}"#).unwrap();
     let message = archive.require_backup(None).await.unwrap_err().to_string();
-    assert!(message.contains("format 3") && message.contains("Do not remove the file"), "{message}");
+    assert!(message.contains("format 4") && message.contains("Do not remove the file"), "{message}");
     assert!(plan_prune(&dir_location(&dir), BackupRetentionPolicy::default()).await.is_err());
     assert_eq!(archive.require_backup(Some(1)).await.unwrap().backup_number, 1);
 }

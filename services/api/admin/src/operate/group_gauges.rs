@@ -178,8 +178,15 @@ mod tests {
                 |line: &&str| line.starts_with("meridian_group_") || line.starts_with("meridian_queue_");
             metrics.encode().lines().filter(is_group_metric).map(str::to_owned).collect()
         };
-        let counts =
-            QueueCounts { leased: 2, delayed: 3, dead: 5, dropped: 4, lost: 2, ..QueueCounts::default() };
+        let counts = QueueCounts {
+            leased: 2,
+            delayed: 3,
+            scheduled: 8,
+            dead: 5,
+            dropped: 4,
+            lost: 2,
+            ..QueueCounts::default()
+        };
         assert_eq!(
             export_gauge_lines(&[
                 group("billing", Some((7, 2_500)), None),
@@ -190,6 +197,7 @@ mod tests {
                 "meridian_group_lag_seconds{stream=\"orders\",group=\"billing\"} 2.5",
                 "meridian_queue_leased_events{stream=\"orders\",group=\"mails\"} 2",
                 "meridian_queue_delayed_events{stream=\"orders\",group=\"mails\"} 3",
+                "meridian_queue_scheduled_events{stream=\"orders\",group=\"mails\"} 8",
                 "meridian_queue_dead_events{stream=\"orders\",group=\"mails\"} 5",
                 "meridian_queue_lost_events{stream=\"orders\",group=\"mails\"} 6",
             ]

@@ -59,7 +59,9 @@ spec:
                 description: Whether the cluster refuses to delete the group and its stream.
                 type: boolean
               filter:
-                description: CEL expression that selects the events to deliver. Unchanged if omitted; `""` removes it.
+                description: >-
+                  CEL expression that selects the events to deliver. Unchanged if omitted; `""`
+                  removes it.
                 nullable: true
                 type: string
               majorityLease:

@@ -139,7 +139,9 @@ spec:
                     type: string
                 type: object
               idempotencyWindow:
-                description: How long idempotency keys are remembered, from `1s` to `24h` (the default). Unchanged if omitted.
+                description: >-
+                  How long idempotency keys are remembered, from `1s` to `24h` (the default).
+                  Unchanged if omitted.
                 nullable: true
                 type: string
               labels:

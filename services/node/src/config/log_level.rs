@@ -20,6 +20,7 @@ const CRATE_LOG_TARGETS: &[&str] = &[
     "meridian_driver",
     "meridian_enforcement",
     "meridian_files",
+    "meridian_filter",
     "meridian_gateway",
     "meridian_groups",
     "meridian_http",

@@ -129,8 +129,8 @@ impl Queue {
         if let Some(loss) = self.find_loss(position) {
             let reason = match loss {
                 LossCertainty::Certain => {
-                    "retention, a trim, compaction or a skipped transaction removed the event before a \
-                     worker processed it"
+                    "retention, a trim or a skipped transaction removed the event before a worker \
+                     processed it"
                 }
                 LossCertainty::Possible => {
                     "retention or a trim deleted unprocessed events near this offset; the queue no \

@@ -138,12 +138,16 @@ async fn evicted_events_are_readable_and_a_lost_object_is_an_error() {
     }
     assert!(verify_regions(std::slice::from_ref(&node), STREAM).await.agree);
 
-    std::fs::remove_dir_all(bucket_dir(&node.config).join(STREAMS_PREFIX)).unwrap();
+    let objects = bucket_dir(&node.config).join(STREAMS_PREFIX);
+    std::fs::remove_dir_all(&objects).unwrap();
     let report = verify_regions(std::slice::from_ref(&node), STREAM).await;
     let status = &report.lanes[0].copies[0].status;
     assert!(matches!(status, CopyStatus::Damaged { damaged_at: Some(0), .. }), "{status:?}");
-    // A restart empties the caches.
+    // A restart empties the caches. Until the node stops, it can repair objects from them.
     stop(&mut node).await;
+    if objects.exists() {
+        std::fs::remove_dir_all(&objects).unwrap();
+    }
     node.restart().await;
     publish(&node, STREAM, &[70]).await;
     let mut kafka = KafkaClient::connect(&node).await;

@@ -15,7 +15,7 @@ pub(crate) enum PublishCall {
     PublishOnce(v1::PublishOnceRequest, KeyScope),
 }
 
-/// What each idempotency key of a request stands for.
+/// The part of a request that an idempotency key identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyScope {
     Event,

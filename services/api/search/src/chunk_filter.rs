@@ -27,7 +27,7 @@ pub(crate) struct FilteredChunk {
     pub scan_updates: Vec<ScanUpdate>,
     /// Whether an event in the chunk names a schema id that this node does not know.
     pub has_unknown_schema: bool,
-    /// Where to continue, if the filter was too expensive to finish the chunk.
+    /// The position to continue from, if the filter was too expensive to finish the chunk.
     pub resume_at: Option<ChunkPosition>,
 }
 

@@ -42,7 +42,7 @@ fn start(filter: &str, format: Format) -> v1::SubscribeStart {
     v1::SubscribeStart { stream, filter: filter.into(), format: format.into(), ..Default::default() }
 }
 
-/// What a reader has received until it caught up.
+/// The responses that a reader received before it caught up.
 #[derive(Debug, Default)]
 struct Received {
     offsets: Vec<u64>,

@@ -48,10 +48,10 @@ async fn send(node: &TestNode, request: v1::PublishOnceRequest) -> Result<Vec<v1
 }
 
 /// An event's lane, offset and HLC.
-type Place = (v1::Lane, u64, u64);
+type StoredPosition = (v1::Lane, u64, u64);
 
 #[track_caller]
-fn places(results: &[v1::EventResult], is_duplicate: bool) -> Vec<Place> {
+fn places(results: &[v1::EventResult], is_duplicate: bool) -> Vec<StoredPosition> {
     assert!(results.iter().all(|result| result.duplicate == is_duplicate), "{results:?}");
     let positions =
         results.iter().map(|result| published_position(result).unwrap_or_else(|| panic!("{result:?}")));
@@ -70,7 +70,7 @@ fn is_reuse(result: &v1::EventResult) -> bool {
 }
 
 /// Checks that the keys from 0 on have the `stored` events, and accept no others. Then stores twelve more.
-async fn check_and_extend(node: &TestNode, stored: &mut Vec<Place>) {
+async fn check_and_extend(node: &TestNode, stored: &mut Vec<StoredPosition>) {
     let count = stored.len() as u32;
     if count > 0 {
         let reused = send(node, orders("other", 0..count)).await.unwrap();

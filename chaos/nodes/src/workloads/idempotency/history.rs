@@ -9,7 +9,7 @@ use crate::violation::{Invariant, Violation};
 use crate::workloads::events::history::Reading;
 use crate::workloads::writer::{Position, SentEvent};
 
-/// Where an idempotency key is unique.
+/// The scope in which an idempotency key is unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
     Cluster,

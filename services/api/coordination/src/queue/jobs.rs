@@ -69,7 +69,7 @@ pub enum JobState {
     Failed,
 }
 
-/// Where a job's event came from.
+/// The source of a job's event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobSource {
     Stream,

@@ -28,7 +28,7 @@ pub(crate) struct ScanSchemas<'a> {
     pub are_current: bool,
 }
 
-/// What a scan has found out about the next one.
+/// The results of a scan that the next scan uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ScanReport {
     pub cost: u64,

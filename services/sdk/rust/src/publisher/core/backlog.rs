@@ -87,7 +87,7 @@ impl<W> Backlog<W> {
     }
 }
 
-/// What to do with an event for which the node has returned an error.
+/// The action for an event for which the node has returned an error.
 enum Verdict {
     /// Another event caused the error.
     Resend,

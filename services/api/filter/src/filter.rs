@@ -11,6 +11,7 @@ use crate::expression::Expression;
 pub const MAX_FILTER_BYTES: usize = 4096;
 /// Without optimisation, the library's parser needs up to 6 MiB of stack at the nesting limit.
 const PARSER_STACK_BYTES: usize = 32 << 20;
+const PARSER_THREAD_NAME: &str = "filter-parser";
 
 /// A condition on events.
 #[derive(Debug)]
@@ -24,7 +25,7 @@ pub struct Evaluation {
 }
 
 impl Filter {
-    /// Compiles an expression. This can take milliseconds, so call it on a blocking thread.
+    /// Compiles an expression. A long one takes tens of milliseconds, so call it on a blocking thread.
     ///
     /// # Errors
     /// The expression is empty, too long or invalid, or is not a condition.
@@ -36,7 +37,7 @@ impl Filter {
             _ if source.trim().is_empty() => {
                 "it is empty; write a condition such as headers.type == \"refund\"".to_owned()
             }
-            _ => return compile_on_large_stack(source).map(Self),
+            _ => return run_on_parser_thread(|| compile(source)).map(Self),
         };
         Err(FilterError::Invalid { position: None, fault })
     }
@@ -59,11 +60,23 @@ impl Filter {
     }
 }
 
-fn compile_on_large_stack(source: &str) -> Result<Expression, FilterError> {
+/// Returns whether this thread only compiles a filter. A panic on it fails that filter, so it must not abort the process.
+pub fn is_parser_thread() -> bool {
+    thread::current().name() == Some(PARSER_THREAD_NAME)
+}
+
+/// Contains a panic, because the library's generated parser has many assertions, and any client can supply its input.
+fn run_on_parser_thread(
+    work: impl FnOnce() -> Result<Expression, FilterError> + Send,
+) -> Result<Expression, FilterError> {
     thread::scope(|scope| {
-        let builder = thread::Builder::new().name("filter-parser".to_owned()).stack_size(PARSER_STACK_BYTES);
-        let parser = builder.spawn_scoped(scope, || compile(source)).map_err(FilterError::NoThread)?;
-        parser.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        let builder =
+            thread::Builder::new().name(PARSER_THREAD_NAME.to_owned()).stack_size(PARSER_STACK_BYTES);
+        let parser = builder.spawn_scoped(scope, work).map_err(FilterError::NoThread)?;
+        parser.join().unwrap_or_else(|_| {
+            let fault = "the parser failed on it; check its syntax, or simplify it".to_owned();
+            Err(FilterError::Invalid { position: None, fault })
+        })
     })
 }
 

@@ -19,7 +19,7 @@ mod value;
 pub use cost::MAX_COST_PER_EVENT;
 pub use error::{EvaluationError, FilterError};
 pub use evaluate::FilterInput;
-pub use filter::{Evaluation, Filter, MAX_FILTER_BYTES};
+pub use filter::{Evaluation, Filter, MAX_FILTER_BYTES, is_parser_thread};
 pub use schema_decoder::{
     DecodeError, DecodeFault, SchemaDecodeResult, SchemaDecoder, find_schema_payload, stored_part,
     with_borrowed_record,

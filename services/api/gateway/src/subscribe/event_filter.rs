@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-pub use meridian_filter::Filter;
+pub use meridian_filter::{Filter, is_parser_thread};
 use meridian_filter::{SchemaDecoder, with_borrowed_record};
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::Partition;

@@ -517,7 +517,9 @@ func (s *subscription) handleBatch(batch *meridianv1.Batch) error {
 	if err != nil {
 		return damaged(err)
 	}
-	if events.base != batch.GetBaseOffset() || uint32(events.count) != batch.GetEvents() {
+	// With a filter, the batch omits the events that do not match.
+	isFiltered := s.consumer.options.Filter != "" && uint32(events.count) < batch.GetEvents()
+	if events.base != batch.GetBaseOffset() || uint32(events.count) != batch.GetEvents() && !isFiltered {
 		return s.recordLocalError(protocolError("expected a batch of %d events at offset %d of lane %s, got %d events at offset %d", batch.GetEvents(), batch.GetBaseOffset(), lane, events.count, events.base))
 	}
 	notBefore, streamOffsetDelta := s.consumer.options.NotBefore, batch.StreamOffsetDelta

@@ -7,6 +7,7 @@ use meridian_enforcement::EventPart;
 use crate::error::FilterError;
 use crate::expression::{BinaryOperator, Expression, Quantifier, UnaryOperator, Variable};
 use crate::pattern::Pattern;
+use crate::value::Value;
 
 /// Limits nested brackets, and the length of a chain such as `a.b.c` or `a + b + c`.
 const MAX_NESTING_DEPTH: u16 = 32;
@@ -263,7 +264,8 @@ impl Compiler {
             return Err(self.error(node, fault));
         }
         let found = result.unwrap_or(if first == Type::Dynamic { second } else { first });
-        Ok((Expression::Binary(operator, [left, right].into()), found))
+        let comparison = header_comparison(operator, &left, &right);
+        Ok((comparison.unwrap_or_else(|| Expression::Binary(operator, [left, right].into())), found))
     }
 
     fn pattern(&mut self, node: &IdedExpr) -> Result<Pattern, FilterError> {
@@ -321,6 +323,24 @@ fn index(container: Expression, key: Expression) -> (Expression, Type) {
         }
         (container, key) => (Expression::Index([container, key].into()), Type::Dynamic),
     }
+}
+
+/// Returns the faster form of an operation, if it tests whether a header equals a literal or one of several.
+fn header_comparison(operator: BinaryOperator, left: &Expression, right: &Expression) -> Option<Expression> {
+    let (name, candidates) = match (operator, left, right) {
+        (BinaryOperator::NotEqual, ..) => {
+            return Some(Expression::Not(header_comparison(BinaryOperator::Equal, left, right)?.into()));
+        }
+        (BinaryOperator::In, Expression::Header(name), Expression::List(list)) => (name, list.as_slice()),
+        (BinaryOperator::Equal, Expression::Header(name), other)
+        | (BinaryOperator::Equal, other, Expression::Header(name)) => (name, std::slice::from_ref(other)),
+        _ => return None,
+    };
+    let texts = candidates.iter().map(|candidate| match candidate {
+        Expression::Literal(literal) => Value::from_literal(literal).as_bytes().map(<[u8]>::to_vec),
+        _ => None,
+    });
+    Some(Expression::HeaderIn(name.clone(), texts.collect::<Option<_>>()?))
 }
 
 fn string_literal(text: &str) -> Expression {

@@ -63,6 +63,9 @@ impl<'a> Evaluator<'a> {
             Expression::Quantified(quantifier, operands) => {
                 self.quantify_range(*quantifier, expected, operands)
             }
+            Expression::HeaderIn(name, candidates) => {
+                self.is_header_in(name, candidates).map(|value| value == expected)
+            }
             _ => self.boolean(condition).map(|value| value == expected),
         };
         match result {
@@ -130,6 +133,7 @@ impl<'a> Evaluator<'a> {
             Expression::Local(index) => self.locals[*index].clone(),
             Expression::Header(name) => Value::from_stored(self.header(name)?.ok_or(NoValue::Missing)?.1),
             Expression::HasHeader(name) => Value::Bool(self.header(name)?.is_some()),
+            Expression::HeaderIn(name, candidates) => Value::Bool(self.is_header_in(name, candidates)?),
             Expression::List(elements) => self.list(elements)?,
             Expression::Map(entries) => self.map(entries)?,
             Expression::Index(operands) => {
@@ -226,6 +230,17 @@ impl<'a> Evaluator<'a> {
             })?;
         }
         Ok(Value::List(results.into()))
+    }
+
+    fn is_header_in(&mut self, name: &str, candidates: &[Vec<u8>]) -> Result<bool, NoValue> {
+        let (_, value) = self.header(name)?.ok_or(NoValue::Missing)?;
+        for candidate in candidates {
+            self.meter.charge_bytes(candidate.len())?;
+            if *value == Some(candidate.as_slice()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the last header with this name.

@@ -14,6 +14,8 @@ pub(crate) enum Expression {
     /// `headers.name` or `headers["name"]`, which needs no map of all headers.
     Header(String),
     HasHeader(String),
+    /// `headers.name == "a"` or `headers.name in ["a", "b"]`. The most common conditions compare the stored bytes.
+    HeaderIn(String, Vec<Vec<u8>>),
     List(Vec<Self>),
     Map(Vec<[Self; 2]>),
     /// `container.field` or `container[index]`.

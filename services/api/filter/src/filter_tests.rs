@@ -26,8 +26,7 @@ fn evaluate_with(
         ("flag", None),
     ];
     let (offset, timestamp) = (Offset(7), Timestamp(1000));
-    let record =
-        BorrowedRecord { offset, timestamp, key: Some(b"42"), value, headers: &headers, encoded_bytes: 0 };
+    let record = BorrowedRecord { offset, timestamp, key: Some(b"42"), value, headers: &headers };
     let filter = Filter::compile(source).unwrap_or_else(|error| panic!("{source}: {error}"));
     filter.matches(
         FilterInput { record: &record, partition: Partition(2), decode_with_schema: decode },
@@ -44,6 +43,8 @@ fn reads_every_part_of_an_event() {
     for source in [
         "headers.type == 'refund' && value.amount > 100",
         "int(headers['retry-count']) == 3 && headers.binary == b'\\xff' && headers.flag == null",
+        "headers.type in ['order', 'refund'] && 'order' != headers.type && !(headers.type in [])",
+        "headers.flag != '' && headers.binary != 'x' && (headers.type == b'refund') == true",
         "has(headers.flag) && !has(headers.other) && 'type' in headers && size(headers) == 4",
         "headers.exists(name, name.startsWith('retry') && headers[name] == '3')",
         "key == '42' && raw_key == b'42' && raw_value.contains('amount')",
@@ -231,6 +232,15 @@ fn nesting_cannot_overflow_the_stack() {
 }
 
 #[test]
+fn panic_in_the_parser_only_refuses_the_filter() {
+    let result = run_on_parser_thread(|| {
+        if is_parser_thread() { panic!("a fault in the parser") } else { compile("true") }
+    });
+    assert!(result.unwrap_err().to_string().starts_with("invalid filter: the parser failed"));
+    assert!(!is_parser_thread());
+}
+
+#[test]
 fn expensive_filters_reach_the_cost_limit() {
     let numbers = format!("[{}0]", "0,".repeat(2000));
     let text = format!("\"{}\"", "a".repeat(1 << 20));
@@ -255,12 +265,16 @@ proptest! {
                 "value", "key", "headers", ".a", "[0]", "(", ")", "[", "]", "{", "}", ",", ":", "?", "!", "-", "+", "%",
                 "==", "<", " in ", "&&", "1", "1u", "1.5", "'ü'", "b'\\xff'", "null", "size(", "int(", "has(", ".all(x,",
                 "x", ".", "`", "'", "\\", "\n", "é", "😀", "||", "0x", "//", "\"\"\"", "'\\u12'", "99999999999999999999",
+                "r'", "'\\ud800'", "\0", "\u{10ffff}", "1e999", "-1", "a{b:", ".matches(", "'(?i)[é'",
             ]),
             1..12,
         ),
+        opening in prop::sample::select(vec!["(", "[", "size(", "{1:", "key?1:"]),
+        // Recovery from a syntax error differs at the nesting limit.
+        depth in prop_oneof![7 => Just(0_usize), 1 => 30..35_usize],
         value in r#"[\[\]{}":,a0-9.e\\u -]{0,12}"#,
     ) {
-        let source = tokens.concat();
+        let source = opening.repeat(depth) + &tokens.concat();
         match Filter::compile(&source) {
             Ok(_) => prop_assert_ne!(evaluate(&source, &value), Err(EvaluationError::CostLimit)),
             Err(error) => prop_assert!(error.to_string().starts_with("invalid filter")),

@@ -61,7 +61,6 @@ pub fn with_borrowed_record<T>(event: &v1::StoredEvent, inspect: impl FnOnce(&Bo
         key: event.key.as_deref(),
         value: event.value.as_deref(),
         headers: &headers,
-        encoded_bytes: 0,
     })
 }
 

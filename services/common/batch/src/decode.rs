@@ -2,14 +2,13 @@
 
 use std::borrow::Cow;
 use std::iter::FusedIterator;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
 use crate::record_reader::RecordReader;
 use crate::validate::{validate_and_decompress_batch, validate_and_fix_batch};
-use crate::{BatchError, BatchInfo, BatchLimits, BatchView, Event, HEADER_BYTES, Header, Record, varint};
+use crate::{BatchError, BatchInfo, BatchLimits, BatchView, Event, HEADER_BYTES, Header, Record};
 
 /// Validates a batch like [`validate_batch`](crate::validate_batch), then returns its records.
 ///
@@ -53,18 +52,6 @@ pub struct BorrowedEvent<'a, const N: usize> {
     pub headers: [Option<&'a [u8]>; N],
 }
 
-/// A record that borrows from its batch. See [`BatchRecordIter::visit_remaining`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BorrowedRecord<'a> {
-    pub offset: Offset,
-    pub timestamp: Timestamp,
-    pub key: Option<&'a [u8]>,
-    pub value: Option<&'a [u8]>,
-    pub headers: &'a [(&'a str, Option<&'a [u8]>)],
-    /// The record's share of [`BatchInfo::uncompressed_bytes`].
-    pub encoded_bytes: usize,
-}
-
 /// An iterator over the records of a valid batch, in offset order. Records are decoded lazily, because a million tiny
 /// events take a few megabytes encoded but many times that decoded.
 #[derive(Clone, Debug)]
@@ -80,7 +67,12 @@ pub struct BatchRecordIter {
 }
 
 impl BatchRecordIter {
-    fn new(view: &BatchView<'_>, info: BatchInfo, limits: &BatchLimits, record_bytes: Bytes) -> Self {
+    pub(crate) fn new(
+        view: &BatchView<'_>,
+        info: BatchInfo,
+        limits: &BatchLimits,
+        record_bytes: Bytes,
+    ) -> Self {
         Self {
             info,
             base_offset: view.base_offset(),
@@ -97,7 +89,7 @@ impl BatchRecordIter {
         &self,
         header_keys: [&'static str; N],
     ) -> impl Iterator<Item = BorrowedEvent<'_, N>> {
-        let mut reader = RecordReader::new(&self.record_bytes, 0, self.base_timestamp);
+        let mut reader = RecordReader::for_kafka_broker(&self.record_bytes, 0, self.base_timestamp);
         (0..self.info.event_count).map(move |_| {
             let mut headers = [None; N];
             let record = reader.read_record(&self.limits, |key, value| {
@@ -110,50 +102,6 @@ impl BatchRecordIter {
                 Err(error) => unreachable!("the batch was already validated: {error}"),
             }
         })
-    }
-
-    /// Calls `visit` with each unread record until it breaks. Neither consumes the records nor allocates for each.
-    pub fn visit_remaining(&self, mut visit: impl FnMut(&BorrowedRecord<'_>) -> ControlFlow<()>) {
-        let (mut reader, mut headers) = (self.reader(), Vec::new());
-        for index in self.next_record_index..self.info.event_count {
-            let bytes_before = reader.unread_bytes().len();
-            headers.clear();
-            let record = match reader.read_record(&self.limits, |key, value| headers.push((key, value))) {
-                Ok(record) => record,
-                Err(error) => unreachable!("the batch was already validated: {error}"),
-            };
-            let record = BorrowedRecord {
-                offset: self.base_offset.plus(u64::from(index)),
-                timestamp: Timestamp(record.timestamp.unsigned_abs()),
-                key: record.key,
-                value: record.value,
-                headers: &headers,
-                encoded_bytes: bytes_before - reader.unread_bytes().len(),
-            };
-            if visit(&record).is_break() {
-                return;
-            }
-        }
-    }
-
-    /// Consumes up to `count` records without decoding them.
-    pub fn skip_records(&mut self, count: usize) {
-        for _ in 0..count.min(self.len()) {
-            let mut unread = &self.record_bytes[self.byte_position..];
-            let Ok(length) = varint::read_i32(&mut unread) else {
-                unreachable!("the batch was already validated")
-            };
-            self.byte_position = self.record_bytes.len() - unread.len() + length.unsigned_abs() as usize;
-            self.next_record_index += 1;
-        }
-    }
-
-    fn reader(&self) -> RecordReader<'_> {
-        RecordReader::new(
-            &self.record_bytes[self.byte_position..],
-            self.next_record_index,
-            self.base_timestamp,
-        )
     }
 
     /// Returns the summary of the whole batch, however many records have been read.
@@ -171,7 +119,11 @@ impl Iterator for BatchRecordIter {
         }
         let mut headers = Vec::new();
         let to_shared_bytes = |part: Option<&[u8]>| part.map(|part| self.record_bytes.slice_ref(part));
-        let mut reader = self.reader();
+        let mut reader = RecordReader::for_kafka_broker(
+            &self.record_bytes[self.byte_position..],
+            self.next_record_index,
+            self.base_timestamp,
+        );
         let record = reader.read_record(&self.limits, |key, value| {
             headers.push(Header { key: key.to_owned(), value: to_shared_bytes(value) });
         });
@@ -186,15 +138,10 @@ impl Iterator for BatchRecordIter {
             headers,
             timestamp: Timestamp(record.timestamp.unsigned_abs()),
         };
-        let offset = self.base_offset.plus(u64::from(self.next_record_index));
+        let offset = self.base_offset.plus(record.offset_delta.unsigned_abs().into());
         self.byte_position = self.record_bytes.len() - reader.unread_bytes().len();
         self.next_record_index += 1;
         Some(Record { offset, event })
-    }
-
-    fn nth(&mut self, count: usize) -> Option<Record> {
-        self.skip_records(count);
-        self.next()
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {

@@ -27,6 +27,7 @@ mod producer;
 mod record_reader;
 mod rewrite;
 mod sampled;
+mod select;
 mod sparse;
 mod stamp;
 mod trace_context;
@@ -39,9 +40,7 @@ mod view;
 pub use buffer_pool::BufferPool;
 pub use builder::BatchBuilder;
 pub use codec::Codec;
-pub use decode::{
-    BatchRecordIter, BorrowedEvent, BorrowedRecord, decode_batch, validate_fix_and_decode_batch,
-};
+pub use decode::{BatchRecordIter, BorrowedEvent, decode_batch, validate_fix_and_decode_batch};
 pub use delivery_time::{
     DELIVER_AT_HEADER, DeliveryTimeError, MAX_DELIVERY_DELAY, delivery_delay, parse_delivery_time,
     parse_rfc3339,
@@ -54,6 +53,7 @@ pub use limits::BatchLimits;
 pub use producer::{IdempotentProducer, ProducerSequence};
 pub use rewrite::{batch_without_events, is_possibly_superseded, mark_possibly_superseded};
 pub use sampled::{TraceSampledEvent, find_trace_sampled_events};
+pub use select::{BorrowedRecord, SelectedRecords, decode_selected_records, select_records};
 pub use sparse::{DenseRuns, dense_runs, retain_records};
 pub use stamp::{
     FORWARDED_BATCH_EPOCH, RESTORED_BATCH_EPOCH, epoch_for_home_revision, is_after_home_revision,

@@ -1,6 +1,6 @@
 //! Sparse batches, from which log compaction has removed records. They keep the offset span of the original batch.
 //!
-//! Sparse batches are only stored. Validation rejects them, and readers receive their [`DenseRuns`].
+//! Validation rejects sparse batches, and readers receive their [`DenseRuns`].
 
 use bytes::{BufMut as _, Bytes};
 use meridian_types::Offset;
@@ -113,27 +113,27 @@ impl DenseRuns {
 
 /// A dense or sparse batch with its decompressed records.
 #[derive(Debug)]
-struct StoredRecords {
-    batch: Bytes,
-    records: Bytes,
-    codec: Codec,
-    base_offset: Offset,
+pub(crate) struct StoredRecords {
+    pub batch: Bytes,
+    pub records: Bytes,
+    pub codec: Codec,
+    pub base_offset: Offset,
     base_timestamp: i64,
-    record_count: u32,
+    pub record_count: u32,
     offset_count: i32,
 }
 
 /// The position of a record in [`StoredRecords`].
 #[derive(Clone, Copy, Debug, Default)]
-struct Position {
-    byte: usize,
+pub(crate) struct Position {
+    pub byte: usize,
     index: u32,
     /// The offset delta after that of the previous record.
-    next_delta: i32,
+    pub next_delta: i32,
 }
 
 impl StoredRecords {
-    fn new(batch: Bytes) -> Result<Self, BatchError> {
+    pub fn new(batch: Bytes) -> Result<Self, BatchError> {
         let view = verify_batch_crc(&batch)?;
         let codec = view.check_attributes(true)?;
         let records = match codec {
@@ -155,6 +155,15 @@ impl StoredRecords {
 
     /// Returns a record and the position after it, or `None` at the end.
     fn record_at(&self, position: Position) -> Result<Option<(RawRecord<'_>, Position)>, BatchError> {
+        self.record_with_headers_at(position, |_, _| {})
+    }
+
+    /// Like [`Self::record_at`], and calls `on_header` with each header of the record.
+    pub fn record_with_headers_at<'a>(
+        &'a self,
+        position: Position,
+        on_header: impl FnMut(&'a str, Option<&'a [u8]>),
+    ) -> Result<Option<(RawRecord<'a>, Position)>, BatchError> {
         let (unread, index) = (&self.records[position.byte..], position.index);
         if index == self.record_count {
             return match unread.len() {
@@ -163,7 +172,7 @@ impl StoredRecords {
             };
         }
         let mut reader = RecordReader::for_kafka_broker(unread, index, self.base_timestamp);
-        let record = reader.read_record(&LIMITS, |_, _| {})?;
+        let record = reader.read_record(&LIMITS, on_header)?;
         if !(position.next_delta..self.offset_count).contains(&record.offset_delta) {
             return Err(BatchError::Record { index, fault: RecordFault::OffsetDelta(record.offset_delta) });
         }
@@ -172,13 +181,13 @@ impl StoredRecords {
         Ok(Some((record, next)))
     }
 
-    fn offset_of(&self, record: &RawRecord<'_>) -> Offset {
+    pub fn offset_of(&self, record: &RawRecord<'_>) -> Offset {
         self.base_offset.plus(record.offset_delta.unsigned_abs().into())
     }
 }
 
 /// Compresses the records that follow the header, and writes the length, attributes, record count and CRC.
-fn finish_batch(mut batch: Vec<u8>, record_count: i32, codec: Codec) -> Result<Bytes, BatchError> {
+pub(crate) fn finish_batch(mut batch: Vec<u8>, record_count: i32, codec: Codec) -> Result<Bytes, BatchError> {
     let mut used_codec = Codec::None;
     if codec != Codec::None {
         let mut compressed = batch[..HEADER_BYTES].to_vec();

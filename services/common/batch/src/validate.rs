@@ -143,7 +143,7 @@ fn validate_header_and_records<'a>(
     Ok((batch_info, records))
 }
 
-fn parse_producer(view: &BatchView<'_>) -> Result<Option<IdempotentProducer>, BatchError> {
+pub(crate) fn parse_producer(view: &BatchView<'_>) -> Result<Option<IdempotentProducer>, BatchError> {
     let (id, epoch, sequence) = (view.producer_id(), view.producer_epoch(), view.base_sequence());
     match (id.0, epoch.0, ProducerSequence::new(sequence)) {
         // Like Kafka's broker, ignore the epoch and sequence if the id is -1. Some clients still write epoch 0 or

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use meridian_batch::{BatchBuilder, BatchLimits, Codec, Event, Header, decode_batch};
+use meridian_batch::{BatchBuilder, Codec, Event, Header, decode_selected_records};
 use meridian_types::{Cursor, Lane, Timestamp};
 use meridian_wire::v1::schema_service_client::SchemaServiceClient;
 use meridian_wire::v1::subscribe_request::Request;
@@ -49,6 +49,7 @@ struct Received {
     values: Vec<Option<Bytes>>,
     stream_offsets: Vec<u64>,
     failures: Vec<(u64, String)>,
+    batch_sizes: Vec<usize>,
     cursor: Bytes,
 }
 
@@ -93,9 +94,10 @@ impl Reader {
         loop {
             match self.next().await {
                 Response::Batch(batch) => {
+                    received.batch_sizes.push(batch.batch.len());
                     let next = batch.base_offset + u64::from(batch.events);
                     assert_eq!(std::mem::replace(self.position(batch.lane), next), batch.first_wanted);
-                    for record in decode_batch(batch.batch, &BatchLimits::DEFAULT).unwrap() {
+                    for record in decode_selected_records(batch.batch).unwrap() {
                         received.offsets.push(record.offset.0);
                         received.values.push(record.event.value);
                         received
@@ -160,6 +162,25 @@ async fn delivers_matches_reports_failures_and_advances_past_the_rest() {
     assert_eq!(node.read_metric("meridian_filter_failed_events_total").await, 4);
     let bytes = node.read_metric("meridian_delivered_bytes_total").await;
     assert!((100..1000).contains(&bytes), "only the matches count: {bytes}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn matches_of_a_batch_share_a_message_up_to_the_size_limit() {
+    const MAX_MESSAGE_BYTES: usize = 2 << 20;
+    let node = TestNode::start().await;
+    node.create_stream(STREAM, 1).await;
+    publish(&node, Codec::None, vec![event("small"); 100]).await;
+    publish(&node, Codec::Lz4, vec![event(" ".repeat(600_000)); 10]).await;
+    for (format, batch_count) in FORMATS.into_iter().zip([3, 0]) {
+        let start = v1::SubscribeStart {
+            max_message_bytes: MAX_MESSAGE_BYTES as u64,
+            ..start("offset % 2 == 0", format)
+        };
+        let received = Reader::open(&node, start).await.read(110).await;
+        assert_eq!(received.offsets, (0..110).step_by(2).collect::<Vec<_>>());
+        assert_eq!(received.batch_sizes.len(), batch_count);
+        assert!(received.batch_sizes.iter().all(|bytes| *bytes < MAX_MESSAGE_BYTES));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

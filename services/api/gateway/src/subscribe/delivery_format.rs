@@ -1,11 +1,11 @@
 //! Converts stored batches into responses in the reader's format: the unchanged batch, several smaller batches, or
 //! individual events. Filtered events are omitted. Performs no I/O.
 
-use std::iter::{Peekable, Take};
+use std::iter::Peekable;
 
 use meridian_batch::{
     BatchBuilder, BatchError, BatchInfo, BatchLimits, BatchRecordIter, BatchView, Codec, IdempotentProducer,
-    Record, decode_batch, with_offset_and_epoch,
+    Record, decode_batch, decode_selected_records, with_offset_and_epoch,
 };
 use meridian_types::limits::BATCH_BYTES;
 use meridian_types::merge::Rank;
@@ -116,11 +116,23 @@ impl DeliveryFormat {
             && batch.batch.len().saturating_add(RESPONSE_OVERHEAD_BYTES) <= self.max_message_bytes
     }
 
+    /// Returns the size limit of a batch in a response, in bytes.
+    pub fn max_batch_bytes(&self) -> usize {
+        self.max_message_bytes - RESPONSE_OVERHEAD_BYTES
+    }
+
     /// Returns an upper bound on the extra memory needed to split `batch`, in bytes.
     pub fn max_split_memory_bytes(&self, batch: &LaneBatch) -> u64 {
-        let codec = BatchView::new(&batch.batch).ok().and_then(|view| view.codec());
-        let decompressed_bytes = if codec == Some(Codec::None) { 0 } else { BATCH_BYTES };
+        let decompressed_bytes = if batch_codec(batch) == Some(Codec::None) { 0 } else { BATCH_BYTES };
         (decompressed_bytes + self.max_rebuilt_batch_bytes()) as u64
+    }
+
+    /// Returns an upper bound on the extra memory needed to filter `batch`, in bytes.
+    pub fn max_filter_memory_bytes(&self, batch: &LaneBatch) -> u64 {
+        match batch_codec(batch) {
+            Some(Codec::None) => batch.batch.len() as u64,
+            _ => (BATCH_BYTES + self.max_message_bytes.min(BATCH_BYTES)) as u64,
+        }
     }
 
     /// Returns the memory, in bytes, needed to build one part of a split batch. Returns 0 if events are delivered
@@ -139,24 +151,29 @@ impl DeliveryFormat {
         batch: LaneBatch,
         first_offset: Offset,
     ) -> Result<BatchSplitter, BatchError> {
-        self.split_selected_events(lane, batch, first_offset, |_| None)
+        let mut records = decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES)?;
+        for _ in batch.base_offset.0..first_offset.0 {
+            records.next();
+        }
+        self.split_records(lane, &batch, records, first_offset)
     }
 
-    /// Like [`Self::split_batch`], but `select` may return whether each event from `first_offset` is omitted. The
-    /// responses then end after the last event that has a flag.
-    pub fn split_selected_events(
+    /// Converts the events that a filter has selected into responses, for a reader that receives individual events.
+    ///
+    /// # Errors
+    /// Fails if the batch is damaged.
+    pub fn split_selected_events(self, lane: Lane, batch: &LaneBatch) -> Result<BatchSplitter, BatchError> {
+        self.split_records(lane, batch, decode_selected_records(batch.batch.clone())?, batch.base_offset)
+    }
+
+    fn split_records(
         self,
         lane: Lane,
-        batch: LaneBatch,
+        batch: &LaneBatch,
+        records: BatchRecordIter,
         first_offset: Offset,
-        select: impl FnOnce(&BatchRecordIter) -> Option<Vec<bool>>,
     ) -> Result<BatchSplitter, BatchError> {
-        let epoch = BatchView::new(&batch.batch)?.partition_leader_epoch();
-        let mut records = decode_batch(batch.batch, &BatchLimits::FOR_STORED_BATCHES)?;
-        let batch_info = *records.info();
-        records.skip_records(first_offset.count_since(batch.base_offset) as usize);
-        let omitted_flags = select(&records);
-        let event_count = omitted_flags.as_ref().map_or(records.len(), Vec::len);
+        let (epoch, batch_info) = (BatchView::new(&batch.batch)?.partition_leader_epoch(), *records.info());
         Ok(BatchSplitter {
             format: self,
             lane,
@@ -164,11 +181,15 @@ impl DeliveryFormat {
             base_offset: batch.base_offset,
             epoch,
             batch_info,
-            omitted_events: OmittedEvents { first_offset, omitted_flags: omitted_flags.unwrap_or_default() },
-            records: records.take(event_count).peekable(),
-            end_offset: first_offset.plus(event_count as u64),
+            omitted_events: OmittedEvents { first_offset, omitted_flags: Vec::new() },
+            records: records.peekable(),
         })
     }
+}
+
+/// Returns the codec of a batch, or `None` if its header is damaged.
+pub(crate) fn batch_codec(batch: &LaneBatch) -> Option<Codec> {
+    BatchView::new(&batch.batch).ok()?.codec()
 }
 
 /// Builds the response that delivers a whole batch exactly as it is stored.
@@ -244,9 +265,7 @@ pub(crate) struct BatchSplitter {
     epoch: LogEpoch,
     batch_info: BatchInfo,
     omitted_events: OmittedEvents,
-    records: Peekable<Take<BatchRecordIter>>,
-    /// The offset after the last of `records`.
-    end_offset: Offset,
+    records: Peekable<BatchRecordIter>,
 }
 
 /// The events of a batch that the reader does not receive.
@@ -301,14 +320,12 @@ impl BatchSplitter {
 
     /// Consumes the next run of omitted events and returns a `Skipped` response for it.
     fn skip_omitted_events(&mut self) -> Option<ResponseWithCreditCost> {
-        let first_offset = Offset(self.end_offset.0 - self.records.len() as u64);
-        let count = (0..).take_while(|index| self.omitted_events.contains(first_offset.plus(*index))).count();
-        let last = self.records.nth(count.checked_sub(1)?)?;
-        Some(skipped_offsets_response(self.lane, first_offset, last.offset.plus(1)))
-    }
-
-    pub fn end_offset(&self) -> Offset {
-        self.end_offset
+        let first_offset = self.records.peek()?.offset;
+        let mut next_offset = first_offset;
+        while let Some(record) = self.records.next_if(|record| self.omitted_events.contains(record.offset)) {
+            next_offset = record.offset.plus(1);
+        }
+        (next_offset > first_offset).then(|| skipped_offsets_response(self.lane, first_offset, next_offset))
     }
 
     /// Returns the memory needed in addition to the batch itself.
@@ -321,7 +338,7 @@ impl BatchSplitter {
     /// Builds the next smaller batch. Events keep their producer sequences.
     fn next_batch_response(&mut self) -> Option<Result<ResponseWithCreditCost, BatchError>> {
         let Record { offset: first_offset, event } = self.records.next()?;
-        let max_batch_bytes = self.format.max_message_bytes - RESPONSE_OVERHEAD_BYTES;
+        let max_batch_bytes = self.format.max_batch_bytes();
         let mut builder = BatchBuilder::new(Codec::None).with_limits(BatchLimits::FOR_STORED_BATCHES);
         if self.omitted_events.omitted_flags.is_empty() {
             builder = builder.with_capacity(self.batch_info.uncompressed_bytes.min(max_batch_bytes));
@@ -372,11 +389,9 @@ impl BatchSplitter {
         while bytes < MAX_EVENTS_RESPONSE_BYTES
             && let Some(record) = self.records.peek()
         {
-            if self.omitted_events.contains(record.offset) {
-                self.skip_omitted_events();
-                continue;
-            }
-            if !self.format.time_filter.matches(record.event.timestamp) {
+            if self.omitted_events.contains(record.offset)
+                || !self.format.time_filter.matches(record.event.timestamp)
+            {
                 self.records.next();
                 continue;
             }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
@@ -227,7 +228,7 @@ class AsyncReader(AsyncHandle, ABC, Generic[T]):
         progress = self._progress = self._progress_of(chunk.lane)
         if chunk.batch:
             events = decode_batch(chunk.batch, chunk.lane, chunk.base_offset)
-            del events[: max(chunk.first, progress.delivered) - chunk.base_offset]
+            del events[: bisect_left(events, max(chunk.first, progress.delivered), key=lambda event: event.offset)]
             if chunk.stream_offset_delta is not None:
                 for event in events:
                     event.stream_offset = event.offset + chunk.stream_offset_delta

@@ -4,6 +4,7 @@ This code runs for every event, so it inlines the common cases instead of callin
 """
 
 import struct
+from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
 import google_crc32c
@@ -85,17 +86,29 @@ def decode_batch(batch: bytes, lane: Lane, base_offset: int) -> list[RawEvent]:
         data = batch[_PREFIX.size :]
         if magic != _MAGIC or length != len(batch) - 12 or checksum != google_crc32c.value(data):
             raise ValueError("wrong format, length or checksum")
-        attributes, _, first_time, *_, count = _FIELDS.unpack_from(data)
+        attributes, last_delta, first_time, *_, count = _FIELDS.unpack_from(data)
         start = _FIELDS.size
         if attributes & 7:
             data, start = decompress(CODECS[attributes & 7], data[start:]), 0
-        return _decode_records(data, start, lane, range(base_offset, base_offset + count), first_time)
+        offsets: Iterable[int] = range(base_offset, base_offset + count)
+        if count <= last_delta:
+            offsets = _read_offsets(data, start, base_offset, count)
+        return _decode_records(data, start, lane, offsets, first_time)
     except Exception as error:  # Each codec has its own exception types.
         message = f"the batch at offset {base_offset} of lane {lane} is corrupt: {error}"
         raise MeridianError(Reason.DAMAGED, message) from error
 
 
-def _decode_records(data: bytes, at: int, lane: Lane, offsets: range, first_time: int) -> list[RawEvent]:
+def _read_offsets(data: bytes, at: int, base_offset: int, count: int) -> Iterator[int]:
+    """Yields the offsets of a batch from which a filter has omitted events."""
+    for _ in range(count):
+        length, at = read_varint(data, at)
+        _, after_time = read_varint(data, at + 1)
+        yield base_offset + read_varint(data, after_time)[0]
+        at += length
+
+
+def _decode_records(data: bytes, at: int, lane: Lane, offsets: Iterable[int], first_time: int) -> list[RawEvent]:
     events = []
     for offset in offsets:
         # Skip the record's length and attributes.
@@ -106,7 +119,7 @@ def _decode_records(data: bytes, at: int, lane: Lane, offsets: range, first_time
             at += 3
         else:
             time_delta, at = read_varint(data, at + 2)
-        # Skip the offset delta: the offsets of a batch are contiguous.
+        # Skip the offset delta.
         while data[at] > 0x7F:
             at += 1
 

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use meridian_batch::{BatchError, BatchLimits, BatchRecordIter, Header, decode_batch};
+use meridian_batch::{
+    BatchError, BatchLimits, BatchRecordIter, BatchView, Header, decode_batch, decode_selected_records,
+};
 use meridian_types::{Cursor, CursorError, Hlc, Lane, Offset, Partition, StreamId, StreamName, Timestamp};
 use meridian_wire::backoff::Backoff;
 use meridian_wire::fault::{self, CallFailure};
@@ -109,7 +111,8 @@ pub struct StoredBatch {
     pub events: u32,
     /// The hybrid logical clock (HLC) time at which the batch was stored.
     pub hlc: Hlc,
-    /// The batch, in Kafka's RecordBatch v2 format.
+    /// The batch, in Kafka's RecordBatch v2 format. With a [filter](Consumer::filter), it omits the offsets of the
+    /// events that do not match, like a compacted Kafka batch.
     pub bytes: Bytes,
 }
 
@@ -206,6 +209,8 @@ struct PartlyReadBatch {
     first_offset_to_deliver: Offset,
     records: BatchRecordIter,
     base_offset: Offset,
+    /// The offset after the last event.
+    end_offset: Offset,
     /// The encoded batch as received. Its length counts against the flow control credit.
     encoded_batch: Bytes,
     stream_offset_delta: Option<u64>,
@@ -422,10 +427,10 @@ impl Consumer {
         loop {
             if let Some(batch) = self.current_batch.take() {
                 self.last_stream_offset = batch.stream_offset(batch.base_offset);
+                self.position.advance(batch.lane, batch.end_offset);
                 let PartlyReadBatch { lane, hlc, records, base_offset: base, encoded_batch: bytes, .. } =
                     batch;
                 let events = records.info().event_count;
-                self.position.advance(lane, base.plus(u64::from(events)));
                 self.return_flow_control_credit(bytes.len() as u64);
                 return Ok(StoredItem::Batch(StoredBatch { lane, base, events, hlc, bytes }));
             }
@@ -607,16 +612,18 @@ impl Consumer {
             BatchAction::Skip => self.return_flow_control_credit(bytes),
             BatchAction::DeliverFrom(first_offset_to_deliver) => {
                 let to_damaged_error = |fault| ConsumeError::Damaged { lane, offset: base_offset, fault };
-                let records = decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES)
-                    .map_err(to_damaged_error)?;
-                let (events, first_offset) =
-                    (records.info().event_count, records.clone().next().map(|r| r.offset));
-                if events != batch.events || first_offset != Some(base_offset) {
+                let records = match self.filter.is_empty() {
+                    true => decode_batch(batch.batch.clone(), &BatchLimits::FOR_STORED_BATCHES),
+                    false => decode_selected_records(batch.batch.clone()),
+                };
+                let records = records.map_err(to_damaged_error)?;
+                let view = BatchView::new(&batch.batch).map_err(to_damaged_error)?;
+                let (events, first_offset) = (i64::from(view.last_offset_delta()) + 1, view.base_offset());
+                if events != i64::from(batch.events) || first_offset != base_offset {
                     return Err(ConsumeError::Protocol(format!(
                         "expected a batch of {} events from offset {base_offset} in lane {lane}, but \
-                         received {events} events from offset {}",
+                         received {events} events from offset {first_offset}",
                         batch.events,
-                        first_offset.unwrap_or_default(),
                     )));
                 }
                 self.current_batch = Some(PartlyReadBatch {
@@ -625,6 +632,7 @@ impl Consumer {
                     first_offset_to_deliver,
                     records,
                     base_offset,
+                    end_offset: base_offset.plus(batch.events.into()),
                     encoded_batch: batch.batch,
                     stream_offset_delta: batch.stream_offset_delta,
                 });

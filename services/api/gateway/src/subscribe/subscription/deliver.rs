@@ -56,7 +56,7 @@ const MAX_LANES_PER_SEND: usize = 16;
 /// Reads up to this size are sent together with the reads of other lanes. A larger read is sent immediately.
 const MAX_COALESCED_READ_BYTES: u64 = 32 * 1024;
 /// Uncompressed batches up to this size are split on the async thread.
-pub(super) const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
+const MAX_INLINE_SPLIT_BYTES: usize = 64 * 1024;
 
 impl Subscription {
     /// Reads and sends the lanes that may have new events. The results of small reads are sent together, because each

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use meridian_batch::{BatchView, Codec};
+use meridian_batch::Codec;
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
 use meridian_transport::response_stream::ResponseStream;
 use meridian_types::{Lane, Offset};
@@ -13,10 +13,10 @@ use meridian_wire::v1;
 use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 
-use super::deliver::{CURSOR_SEND_INTERVAL, MAX_INLINE_SPLIT_BYTES};
+use super::deliver::CURSOR_SEND_INTERVAL;
 use super::key_scan::KeyIndex;
 use super::{CloseReason, Subscription, node_stopping_error};
-use crate::subscribe::delivery_format::{ResponseWithCreditCost, batch_response};
+use crate::subscribe::delivery_format::{ResponseWithCreditCost, batch_codec};
 use crate::subscribe::event_filter::FilterRunner;
 use crate::subscribe::filter_scan::FilterScan;
 use crate::subscribe::filtered_batch::{FilteredPart, filter_batch};
@@ -25,6 +25,8 @@ use crate::subscribe::response_packer::ResponseChunk;
 /// How long a subscription pauses after it has caught up without a match. Otherwise every append to a busy stream would
 /// wake the subscriber with a message that only moves its position.
 const LINGER_WITHOUT_MATCH: Duration = Duration::from_millis(5);
+/// Batches up to this size are scanned on the async thread if their codec is fast. This saves two thread switches.
+const MAX_INLINE_SCAN_BYTES: usize = 1024 * 1024;
 
 pub(super) struct FilterState {
     pub runner: FilterRunner,
@@ -52,13 +54,13 @@ impl Subscription {
         mut first_offset: Offset,
     ) -> Result<bool, CloseReason> {
         let (format, stage) = (self.format, self.current_stage(lane, first_offset));
-        let is_quick = batch.batch.len() <= MAX_INLINE_SPLIT_BYTES
-            && BatchView::new(&batch.batch).is_ok_and(|view| view.codec() == Some(Codec::None));
+        let is_quick = batch.batch.len() <= MAX_INLINE_SCAN_BYTES
+            && matches!(batch_codec(batch), Some(Codec::None | Codec::Lz4 | Codec::Snappy));
         let mut has_delivered = false;
         // Each scan decompresses the batch again, so that a subscription holds no such memory while it waits its turn.
         while first_offset < batch.next_offset() {
             let (budget, max_bytes) =
-                (self.batch_splitting_memory_budget(), format.max_split_memory_bytes(batch));
+                (self.batch_splitting_memory_budget(), format.max_filter_memory_bytes(batch));
             let Some(state) = self.filter_state.as_mut() else { break };
             let mut thread = state.runner.wait_for_turn().await?;
             let mut permit = match budget.try_acquire(max_bytes) {
@@ -84,7 +86,7 @@ impl Subscription {
                 filter_batch(scan, format, source, index.as_deref_mut().map(|index| (index, stage)))
             };
             let part = state.runner.scan(thread, is_quick, lane.partition, scan_batch).await??;
-            drop(permit.split(max_bytes.saturating_sub(part.responses.memory_bytes())));
+            drop(permit.split(max_bytes.saturating_sub(part.memory_bytes)));
             has_delivered |= part.delivered_events > 0;
             state.has_delivered = state.has_delivered.max(Some(has_delivered));
             first_offset = part.next_offset;
@@ -113,10 +115,11 @@ impl Subscription {
         if part.delivered_events > 0 {
             self.record_delivery(lane, part.delivered_events, part.delivered_bytes);
         }
-        if part.delivered_events == u64::from(batch.event_count) && self.format.sends_whole_batch(batch) {
-            self.pack_response(out, batch_response(lane, batch.clone(), batch.base_offset)).await?;
-        } else {
-            for response in part.responses {
+        for response in part.batch_and_skipped.into_iter().flatten() {
+            self.pack_response(out, response).await?;
+        }
+        if let Some(events) = part.events {
+            for response in events {
                 let response =
                     response.map_err(|error| damaged_batch_error(lane, batch.base_offset, &error))?;
                 self.pack_response(out, response).await?;

@@ -433,7 +433,7 @@ fn print_summary(
     let has_idempotency_keys = args.idempotency_key.is_some() || args.idempotency_key_field.is_some();
     if has_idempotency_keys && stats.duplicate_events() > 0 {
         let duplicates = human::format_count_with_noun(stats.duplicate_events(), "duplicate");
-        eprintln!("meridian: skipped {duplicates}: events with these idempotency keys were already stored");
+        eprintln!("meridian: this count includes {duplicates} that the stream did not store again");
     }
     if let deleted_events @ 1.. = stats.count_events_in_deleted_stream() {
         eprintln!(

@@ -28,7 +28,7 @@ fn repeated_command_with_idempotency_keys_stores_nothing_twice() {
         assert_eq!(stdout_json(&publish(&short))["duplicates"], 0);
         let output = publish(&long);
         assert_eq!(stdout_json(&output)["duplicates"], 3);
-        assert!(stderr(&output).contains("skipped 3 duplicates"), "{}", stderr(&output));
+        assert!(stderr(&output).contains("includes 3 duplicates"), "{}", stderr(&output));
         let output = publish(r#"{"n":0}"#);
         assert!(exit_code(&output) != 0 && stderr(&output).contains("line 1: "), "{}", stderr(&output));
         assert_eq!(stored_events(&server, 3), 5);

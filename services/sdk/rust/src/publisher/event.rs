@@ -11,10 +11,17 @@ use meridian_wire::{ApiError, Reason};
 use super::error::{PublishError, Stored};
 use crate::trace::Trace;
 
-/// Carries an event's idempotency key to the publisher, which removes it. A new field would break the struct literals
-/// of existing programs.
-const IDEMPOTENCY_KEY_PSEUDO_HEADER: &str = ":idempotency-key";
+/// A pseudo-header carries an event's idempotency key to the publisher, which removes it. A new field would break the
+/// struct literals of existing programs. The header's name is this prefix and the key.
+const IDEMPOTENCY_KEY_PREFIX: &str = ":idempotency-key:";
+/// The pseudo-header's value. It is recognised by its address, so a header copied from a stored event is never a key.
+static IDEMPOTENCY_KEY_MARKER: [u8; 1] = *b"!";
 const MAX_IDEMPOTENCY_KEY_BYTES: usize = 256;
+
+fn idempotency_key_in(header: &Header) -> Option<&str> {
+    let is_marked = header.value.as_ref()?.as_ptr() == IDEMPOTENCY_KEY_MARKER.as_ptr();
+    header.key.strip_prefix(IDEMPOTENCY_KEY_PREFIX).filter(|_| is_marked)
+}
 
 /// An event to publish.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,8 +69,10 @@ impl Event {
     #[must_use]
     #[doc(alias("deduplication", "Nats-Msg-Id"))]
     pub fn with_idempotency_key(mut self, key: impl Into<String>) -> Self {
-        self.headers.retain(|header| header.key != IDEMPOTENCY_KEY_PSEUDO_HEADER);
-        self.with_header(IDEMPOTENCY_KEY_PSEUDO_HEADER, key.into())
+        self.headers.retain(|header| idempotency_key_in(header).is_none());
+        let mut name: String = key.into();
+        name.insert_str(0, IDEMPOTENCY_KEY_PREFIX);
+        self.with_header(name, Bytes::from_static(&IDEMPOTENCY_KEY_MARKER))
     }
 
     /// Sets the time before which work queues do not deliver the event, in the header `meridian-deliver-at`. It must be
@@ -76,7 +85,7 @@ impl Event {
     }
 
     pub(super) fn has_idempotency_key(&self) -> bool {
-        self.headers.iter().any(|header| header.key == IDEMPOTENCY_KEY_PSEUDO_HEADER)
+        self.headers.iter().any(|header| idempotency_key_in(header).is_some())
     }
 
     /// Sets the default timestamp, and checks the delivery time and the idempotency key.
@@ -93,10 +102,10 @@ impl Event {
                 _ => refuse(Reason::BadBatch, error.to_string()),
             })?;
         }
-        let key_index = headers.iter().position(|header| header.key == IDEMPOTENCY_KEY_PSEUDO_HEADER);
+        let key_index = headers.iter().position(|header| idempotency_key_in(header).is_some());
         let parse_key = |index: usize| {
-            let key =
-                String::from_utf8(headers.remove(index).value.unwrap_or_default().into()).unwrap_or_default();
+            let mut key = headers.remove(index).key;
+            key.replace_range(..IDEMPOTENCY_KEY_PREFIX.len(), "");
             if (1..=MAX_IDEMPOTENCY_KEY_BYTES).contains(&key.len()) {
                 return Ok(key);
             }
@@ -176,4 +185,20 @@ pub struct Ack {
     pub duplicate: bool,
     /// The time from `send` to the acknowledgement.
     pub latency: Duration,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn header_of_a_stored_event_is_never_an_idempotency_key() {
+        let keyed = Event::new("x").with_idempotency_key("old").with_idempotency_key("a");
+        let prepared = keyed.clone().prepare().unwrap();
+        assert_eq!((prepared.idempotency_key.as_deref(), prepared.event.headers.len()), (Some("a"), 0));
+
+        let Header { key, value } = &keyed.headers[0];
+        let copy = Event::new("x").with_header(key, value.as_ref().unwrap().to_vec()).prepare().unwrap();
+        assert_eq!((copy.idempotency_key, copy.event.headers), (None, keyed.headers));
+    }
 }

@@ -76,10 +76,10 @@ fn switch_between_kinds_of_events_waits_for_the_earlier_ones() {
 #[test]
 fn calls_are_limited_by_size_and_count() {
     let mut harness = Harness::new_connected();
-    for value_bytes in [1 << 20, 600_000, 600_000].into_iter().chain([1; 10_001]) {
+    for value_bytes in [1 << 20; 4].into_iter().chain([1; 10_001]) {
         push(&mut harness, true, value_bytes);
     }
-    for event_count in [1, 1, 10_000, 2] {
+    for event_count in [3, 10_000, 2] {
         assert_eq!(call(&mut harness).len(), event_count);
         respond(&mut harness, vec![stored(); event_count]);
     }

@@ -25,8 +25,8 @@ use crate::publisher::event::PreparedEvent;
 use crate::publisher::partition::DiscardedBatch;
 use crate::publisher::receipt::BatchWaiters;
 
-/// Maximum size of a call, unless its first event is larger.
-const MAX_CALL_BYTES: usize = 1024 * 1024;
+/// Maximum size of a call, unless its first event is larger. Only one call is in flight, so this limits the throughput.
+const MAX_CALL_BYTES: usize = 4_000_000;
 
 enum Content {
     Idempotent(v1::IdempotentEvent),

@@ -1201,8 +1201,11 @@ type SubscribeStart struct {
 	// tombstones that had expired before the reader first started.
 	InitialPurgeGeneration uint64 `protobuf:"varint,211,opt,name=initial_purge_generation,json=initialPurgeGeneration,proto3" json:"initial_purge_generation,omitempty"`
 	// Delivers only the events that match this CEL expression, such as `headers.type == "refund" && value.amount > 100`.
-	// Other offsets are reported as `Skipped`. Cursors do not store the filter, so set it again when resuming. Send it in
-	// `SubscribeRequest.filtered_start`; with `Read`, check `SubscribeStarted.filtered`.
+	// Cursors do not store the filter, so set it again when resuming. Send it in `SubscribeRequest.filtered_start`; with
+	// `Read`, check `SubscribeStarted.filtered`.
+	//
+	// A `Batch` then omits the other events, like a compacted Kafka batch, so use each record's offset delta. It ends with
+	// a matching event. Offsets outside any batch are reported as `Skipped`.
 	Filter        string `protobuf:"bytes,15,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1795,7 +1798,7 @@ type Batch struct {
 	Lane  *Lane                  `protobuf:"bytes,1,opt,name=lane,proto3" json:"lane,omitempty"`
 	// Offset of the first event in the batch.
 	BaseOffset uint64 `protobuf:"varint,2,opt,name=base_offset,json=baseOffset,proto3" json:"base_offset,omitempty"`
-	// Number of events in the batch.
+	// Number of events in the batch, including those that `SubscribeStart.filter` has omitted.
 	Events uint32 `protobuf:"varint,3,opt,name=events,proto3" json:"events,omitempty"`
 	// Time at which the batch was stored, as a hybrid logical clock (see `Position.hlc`).
 	Hlc uint64 `protobuf:"varint,4,opt,name=hlc,proto3" json:"hlc,omitempty"`

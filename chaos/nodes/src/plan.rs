@@ -284,7 +284,7 @@ impl Plan {
             && plan.steps.iter().any(|step| step.action.is_failover())
             && random.random_bool(0.8);
         if plan.is_converting_seed() {
-            return plan.with_conversions(random).with_moves();
+            return plan.with_conversions(random).with_converted_keys().with_moves();
         }
         plan.add_features();
         if seed % 5 >= 3 && plan.can_survive() {
@@ -310,6 +310,13 @@ impl Plan {
             );
         }
         plan.with_moves()
+    }
+
+    /// Returns the first `count` wanted plans from `first_seed`, and checks that they are valid.
+    #[cfg(test)]
+    fn sample(first_seed: u64, count: usize, is_wanted: fn(&Self) -> bool) -> Vec<Self> {
+        let plans = (first_seed..).map(Self::from_seed).filter(is_wanted).take(count);
+        plans.inspect(|plan| plan.validate().unwrap()).collect()
     }
 
     /// A restricted stream needs its regions to return intact, and a backup of the cluster would include it.

@@ -118,7 +118,8 @@ pub enum Invariant {
     LinksFreeTheirMemory,
     /// Within its scope, an idempotency key has one content and one position, even after its event is deleted.
     IdempotencyKeysAreUnique,
-    /// A repeat of an idempotency key is flagged as a duplicate, and is refused only if its content differs.
+    /// A repeat of an idempotency key is flagged as a duplicate, and is refused only if its content differs. A
+    /// key is remembered through conversions, and forgotten after its window.
     RepeatsAreRecognised,
     /// A subscription, group or queue with a filter receives the events that match it, and no others.
     FiltersAreExact,

@@ -299,6 +299,20 @@ fn features_keep_idempotency_keys_through_moves_and_expiry() {
 }
 
 #[test]
+fn features_keep_idempotency_keys_for_their_window_and_through_conversions() {
+    next_seed_reaches(
+        "1000239",
+        &["3 x 1", "survives", "short window, Idempotency on Home"],
+        &["idempotency: duplicate from an earlier home", "idempotency: expired key stored again"],
+    );
+    next_seed_reaches(
+        "1000916",
+        &["3 conversions", "last to Home", "Idempotency"],
+        &["conversion: to Ordered finished", "idempotency: duplicate after a conversion to a home"],
+    );
+}
+
+#[test]
 fn features_filter_readers_and_groups_through_failovers() {
     next_seed_reaches(
         "1000988",
@@ -311,8 +325,12 @@ fn features_filter_readers_and_groups_through_failovers() {
     );
     next_seed_reaches(
         "1001710",
-        &["3 x 1", "filters, Group on Home"],
-        &["group: filter failure reported", "group: lag checked after events that do not match"],
+        &["3 x 1", "filter change, filters, Group on Home"],
+        &[
+            "group: filter changed",
+            "group: filter failure reported",
+            "group: lag checked after events that do not match",
+        ],
     );
 }
 
@@ -330,8 +348,9 @@ fn features_filter_trimmed_and_compacted_streams() {
 fn features_deliver_jobs_through_failovers_and_report_trimmed_ones() {
     next_seed_reaches(
         "1007233",
-        &["survives", "filters, delivery times, trimmed, Queue on Home"],
+        &["survives", "Kafka jobs, filters, delivery times, trimmed, Queue on Home"],
         &[
+            "queue: Kafka job acknowledged",
             "queue: distant job reported as lost",
             "queue: distant job waits",
             "queue: filter failure dead-lettered",

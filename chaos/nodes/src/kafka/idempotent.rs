@@ -45,6 +45,7 @@ impl<'a> IdempotentProducer<'a> {
             sequence: self.next_sequence,
             key: event.key,
             value: event.value,
+            headers: event.headers.into_iter().map(|header| (header.key.into(), header.value)).collect(),
             ..transactional_record(self.id, 0, "")
         }]);
         self.next_sequence += 1;

@@ -93,6 +93,12 @@ impl Plan {
         self
     }
 
+    /// Whether the last conversion leaves each stream with a home.
+    pub fn converts_to_home(&self) -> bool {
+        let last = self.conversions.as_ref().and_then(|all| all.sequence.last());
+        last.is_some_and(|conversion| conversion.to != Target::Ordered)
+    }
+
     pub fn adopts_survival(&self) -> bool {
         self.conversions
             .iter()
@@ -130,9 +136,7 @@ mod tests {
 
     #[test]
     fn seeds_crash_an_ordinary_stream_after_every_step() {
-        let plans = (FIRST_CONVERTING_SEED..).map(Plan::from_seed).filter(|plan| plan.conversions.is_some());
-        let plans: Vec<_> = plans.take(300).collect();
-        plans.iter().for_each(|plan| plan.validate().unwrap());
+        let plans = Plan::sample(FIRST_CONVERTING_SEED, 300, |plan| plan.conversions.is_some());
         for to in [Target::Home, Target::Ordered, Target::Survival] {
             for step in STEPS {
                 let text = format!("first to {to:?} crashing once {step}");

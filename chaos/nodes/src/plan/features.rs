@@ -6,7 +6,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
-use super::{Plan, Workload, pick};
+use super::{Plan, StreamKind, Workload, pick};
 
 /// Lower seeds use none of these features, because tests depend on their plans.
 pub const FIRST_FEATURE_SEED: u64 = 1_000_000;
@@ -22,6 +22,12 @@ pub struct FeatureOptions {
     pub delivery_times: bool,
     /// Applies to the Idempotency workload, and to a queue with delivery times.
     pub deletion: Option<Deletion>,
+    /// Whether the Group workload's filter changes.
+    #[serde(default)]
+    pub filter_change: bool,
+    /// Whether some jobs get their delivery time from a Kafka header.
+    #[serde(default)]
+    pub kafka_jobs: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,17 +37,33 @@ pub enum Deletion {
     Trim,
     /// An age limit that is set after the faults.
     Expiry,
+    /// The events stay, but their idempotency keys expire during the faults.
+    ShortWindow,
 }
 
 impl Plan {
+    /// Returns the features' generator, or `None` if the plan is not among the `share` of plans that use them.
+    fn feature_generator(&self, share: f64) -> Option<Xoshiro256PlusPlus> {
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(self.seed ^ SEED_SALT);
+        let is_plain =
+            self.seed < FIRST_FEATURE_SEED || self.lagging_shard || random.random_bool(1.0 - share);
+        (!is_plain).then_some(random)
+    }
+
+    /// Adds the Idempotency workload to some of the plans that convert their streams.
+    pub(super) fn with_converted_keys(mut self) -> Self {
+        if self.feature_generator(0.5).is_some() {
+            self.workloads.push((Workload::Idempotency, StreamKind::Regional));
+            self.features = Some(FeatureOptions::default());
+        }
+        self
+    }
+
     /// Replaces the first workload of some plans with one that uses the features.
     pub(super) fn add_features(&mut self) {
-        use Deletion::{Expiry, Trim};
+        use Deletion::{Expiry, ShortWindow, Trim};
         use Workload::{Events, Group, Idempotency, Queue, Retention};
-        let random = &mut Xoshiro256PlusPlus::seed_from_u64(self.seed ^ SEED_SALT);
-        if self.seed < FIRST_FEATURE_SEED || self.lagging_shard || random.random_bool(0.7) {
-            return;
-        }
+        let Some(random) = &mut self.feature_generator(0.3) else { return };
         let first = pick(
             random,
             &[Idempotency, Idempotency, Idempotency, Queue, Queue, Queue, Events, Group, Retention],
@@ -52,10 +74,16 @@ impl Plan {
         let compaction = Some(Deletion::Compaction);
         let deletion =
             pick(random, &[None, None, compaction, compaction, Some(Trim), Some(Trim), Some(Expiry)]);
+        let filters = needs_filters || random.random_bool(0.5);
+        let has_short_window = first == Idempotency && !delivery_times && random.random_bool(0.6);
         self.features = Some(FeatureOptions {
-            filters: needs_filters || random.random_bool(0.5),
+            filters,
             delivery_times,
-            deletion: deletion.filter(|_| first == Idempotency || delivery_times),
+            deletion: deletion
+                .filter(|_| first == Idempotency || delivery_times)
+                .or(has_short_window.then_some(ShortWindow)),
+            filter_change: filters && self.runs(Group) && random.random_bool(0.6),
+            kafka_jobs: delivery_times && random.random_bool(0.5),
         });
     }
 
@@ -76,13 +104,18 @@ impl fmt::Display for FeatureOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "features")?;
         let options = [
+            (self.filter_change, "filter change"),
+            (self.kafka_jobs, "Kafka jobs"),
             (self.filters, "filters"),
             (self.delivery_times, "delivery times"),
-            (self.deletion == Some(Deletion::Compaction), "compacted"),
-            (self.deletion == Some(Deletion::Trim), "trimmed"),
-            (self.deletion == Some(Deletion::Expiry), "expired"),
         ];
-        options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))
+        options.iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| write!(f, ", {option}"))?;
+        f.write_str(self.deletion.map_or("", |deletion| match deletion {
+            Deletion::Compaction => ", compacted",
+            Deletion::Trim => ", trimmed",
+            Deletion::Expiry => ", expired",
+            Deletion::ShortWindow => ", short window",
+        }))
     }
 }
 
@@ -92,16 +125,19 @@ mod tests {
 
     #[test]
     fn seeds_combine_each_feature_with_each_kind_of_change() {
-        let plans = (FIRST_FEATURE_SEED..).map(Plan::from_seed).filter(|plan| plan.features.is_some());
-        let plans: Vec<_> = plans.take(500).collect();
-        plans.iter().for_each(|plan| plan.validate().unwrap());
-        let changes =
-            ["survives", "ForcedFailover", "AddPartitions", "move Shards", "compacted", "trimmed", "expired"];
-        for feature in ["Idempotency", "filters", "delivery times"] {
-            for change in changes {
-                let has_both = |plan: &Plan| plan.mentions(feature) && plan.mentions(change);
-                assert!(plans.iter().any(has_both), "{feature} with {change}");
+        let plans = Plan::sample(FIRST_FEATURE_SEED, 1000, |plan| plan.features.is_some());
+        let assert_combined = |features: &[&str], changes: &[&str]| {
+            for feature in features {
+                for change in changes {
+                    let has_both = |plan: &Plan| plan.mentions(feature) && plan.mentions(change);
+                    assert!(plans.iter().any(has_both), "{feature} with {change}");
+                }
             }
-        }
+        };
+        let features =
+            ["Idempotency", "filters", "delivery times", "Kafka jobs", "filter change", "short window"];
+        assert_combined(&features, &["survives", "ForcedFailover", "AddPartitions", "move Shards"]);
+        assert_combined(&features[..4], &["compacted", "trimmed", "expired"]);
+        assert_combined(&["Idempotency"], &["last to Home", "last to Ordered", "last to Survival"]);
     }
 }

@@ -4,6 +4,8 @@ use meridian_sdk::Event;
 
 /// Has no spaces, because it is also the argument of a command.
 pub const FILTER: &str = r#"headers.type=="refund"&&value.amount>100"#;
+/// The first filter of a group that changes to [`FILTER`]. Its result differs only for [`Content::Sale`], which it matches.
+pub const EARLIER_FILTER: &str = r#"headers.type=="refund"&&value.amount>100||headers.type=="sale""#;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Content {

@@ -1,4 +1,6 @@
-//! Deletes the events that have idempotency keys or delivery times, in the way that the plan has chosen.
+//! Deletes the events that have idempotency keys or delivery times, or the keys, in the way that the plan has chosen.
+
+use std::time::Duration;
 
 use meridian_sdk::types::Cursor;
 use tokio::time::sleep;
@@ -9,11 +11,19 @@ use crate::context::Context;
 use crate::plan::features::Deletion;
 use crate::violation::{Invariant, Violation};
 
+/// Returns the idempotency window if keys expire during the run. A clock jump would expire them early.
+pub fn short_window(context: &Context) -> Option<Duration> {
+    let is_short =
+        context.cluster.plan.deletion() == Some(Deletion::ShortWindow) && !context.has_clock_jumps();
+    is_short.then_some(Duration::from_secs(10))
+}
+
 /// The options of `meridian stream create`.
-pub fn stream_flags(context: &Context) -> &'static str {
-    match context.cluster.plan.deletion() {
-        Some(Deletion::Compaction) => "--cleanup-policy compact --max-compaction-lag 1s",
-        _ => "",
+pub fn stream_flags(context: &Context) -> String {
+    match (context.cluster.plan.deletion(), short_window(context)) {
+        (Some(Deletion::Compaction), _) => "--cleanup-policy compact --max-compaction-lag 1s".to_owned(),
+        (_, Some(window)) => format!("--idempotency-window {window:?}"),
+        _ => String::new(),
     }
 }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use meridian_sdk::types::Cursor;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
-use self::history::Scope;
+use self::history::{EXPIRY_MARGIN, Scope};
 use self::publishers::Publishers;
 use super::deletion;
 use super::disks::rebuild_indexes_in;
@@ -30,10 +30,12 @@ const DELETION_DELAY: Duration = Duration::from_secs(8);
 const FINAL_REPEAT_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
-    let writer = &Writer::create_with(context, "idempotency", deletion::stream_flags(context)).await?;
+    let writer = &Writer::create_with(context, "idempotency", &deletion::stream_flags(context)).await?;
+    let window = deletion::short_window(context);
+    writer.may_store_twice.set(window.is_some());
     let mut trims = Trims::new(&writer.end_of(&writer.stream).await);
     context.ready().await;
-    let publishers = &Publishers::new(writer);
+    let publishers = &Publishers::new(writer, window);
     // The live readers see the copies that are deleted before the final reads.
     let mut live = [0, 1].map(|index| Reading::new(format!("live reader {index}")));
     let (end, mut replays) = (OnceCell::<Cursor>::new(), Vec::<Reading>::new());
@@ -84,8 +86,9 @@ async fn repeat_after_deletion(
     let (context, plan) = (writer.context, &writer.context.cluster.plan);
     deletion::delete_before(writer, end).await?;
     if plan.deletion().is_some() {
-        sleep(DELETION_DELAY).await;
+        sleep(deletion::short_window(context).map_or(DELETION_DELAY, |window| window + EXPIRY_MARGIN)).await;
     }
+    publishers.history.borrow_mut().has_home_since = plan.converts_to_home().then(Instant::now);
     // Other workloads expect no restarts.
     if plan.workloads.len() == 1 && !plan.has(Action::Corrupt) && !plan.has(Action::LoseRegion) {
         rebuild_indexes_in(context, context.random_region()).await?;
@@ -105,7 +108,9 @@ async fn repeat_after_deletion(
 
 async fn scope_of_keys(writer: &Writer<'_>) -> Scope {
     let context = writer.context;
-    if context.kind() != StreamKind::Home {
+    if context.cluster.plan.conversions.is_some() {
+        Scope::Converted
+    } else if context.kind() != StreamKind::Home {
         Scope::Region
     } else if context.is_strict()
         || (!context.cluster.plan.survives && context.forced_moves(&writer.stream).await.is_empty())

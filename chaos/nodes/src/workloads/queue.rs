@@ -53,8 +53,8 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
          --ordered-by-key={is_ordered}"
     );
     let has_delivery_times = context.cluster.plan.has_delivery_times();
-    let stream_flags = if has_delivery_times { deletion::stream_flags(context) } else { "" };
-    let queue = Deployment::create(context, "queue", stream_flags, &options).await?;
+    let stream_flags = if has_delivery_times { deletion::stream_flags(context) } else { String::new() };
+    let queue = Deployment::create(context, "queue", &stream_flags, &options).await?;
     let mut schedule = None;
     if has_delivery_times {
         let trims = Trims::new(&queue.writer.end_of(&queue.writer.stream).await);

@@ -55,7 +55,7 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         .collect();
     let end = OnceCell::<Cursor>::new();
     let mut replays: Vec<Vec<Reading>> = context.regions().iter().map(|_| Vec::new()).collect();
-    let mut members = groups::readings();
+    let mut members = groups::readings(context.cluster.plan.has_filters());
     let delete_and_replay = async {
         let limit = async {
             if limits_age {

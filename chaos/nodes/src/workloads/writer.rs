@@ -94,6 +94,8 @@ pub struct Writer<'a> {
     pub max_delay_ms: Cell<u64>,
     /// Whether each event's number is appended to its key.
     pub has_unique_keys: Cell<bool>,
+    /// Whether the workload sends events again after their idempotency keys have expired.
+    pub may_store_twice: Cell<bool>,
     sent: RefCell<Vec<SentEvent>>,
     violations: RefCell<BTreeMap<Invariant, Violation>>,
 }
@@ -157,6 +159,7 @@ impl<'a> Writer<'a> {
             contents: Cell::new(&[Content::Plain]),
             max_delay_ms: Cell::default(),
             has_unique_keys: Cell::default(),
+            may_store_twice: Cell::default(),
             sent: RefCell::default(),
             violations: RefCell::default(),
         })
@@ -300,8 +303,12 @@ impl<'a> Writer<'a> {
 
     /// Numbers an event that another client is about to send.
     pub fn register(&self, key: String) -> (usize, Event) {
+        self.register_event(SentEvent { key, ..SentEvent::default() })
+    }
+
+    pub fn register_event(&self, event: SentEvent) -> (usize, Event) {
         let number = self.sent().len();
-        self.sent.borrow_mut().push(SentEvent { key, ..SentEvent::default() });
+        self.sent.borrow_mut().push(event);
         (number, self.event(number))
     }
 
@@ -349,7 +356,7 @@ impl<'a> Writer<'a> {
         let event = &self.sent()[number];
         let other =
             [event.received_at, event.acknowledged_at].into_iter().flatten().find(|at| *at != position);
-        if let Some(other) = other.filter(|_| self.context.is_strict()) {
+        if let Some(other) = other.filter(|_| self.context.is_strict() && !self.may_store_twice.get()) {
             let detail = format!("event {number} was received or acknowledged at {other}, and at {position}");
             self.report(Invariant::RetriesAreStoredOnce.violated(detail));
         }

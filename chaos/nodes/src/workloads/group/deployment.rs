@@ -1,18 +1,20 @@
 //! Runs the instances of an application that consumes through a group or a queue. Instances stop and restart during
 //! the faults, and those of a global application also move between regions. In a surviving plan, each runs in any region.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::error::Error;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use tokio::time::{Instant, sleep, timeout_at};
+use meridian_sdk::{Admin, v1};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::history::{Delivery, History};
 use crate::context::Context;
 use crate::plan::StreamKind;
 use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
-use crate::workloads::content::{Content, FILTER, Verdict};
+use crate::workloads::content::{Content, EARLIER_FILTER, FILTER, Verdict};
 use crate::workloads::lag::{ExpectedLag, wait_for_lag};
 use crate::workloads::writer::{POLL_INTERVAL, Position, Writer};
 
@@ -24,6 +26,8 @@ const CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_DRAIN_DELAY_MS: u64 = 2000;
 /// An idle member has made its last commit after this time.
 const FINAL_COMMIT_TIME: Duration = Duration::from_secs(2);
+/// Outlasts the sessions of crashed members, which prevent a change of the filter.
+const FILTER_CHANGE_TIMEOUT: Duration = Duration::from_secs(6);
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One member or worker, from its start until it stops.
@@ -47,6 +51,10 @@ pub struct Deployment<'a> {
     pub is_global: bool,
     pub history: RefCell<History>,
     first_region: &'static str,
+    /// Whether the group is created with [`EARLIER_FILTER`].
+    changes_filter: bool,
+    /// When the server confirmed the change to [`FILTER`].
+    filter_changed_at: Cell<Option<Instant>>,
 }
 
 impl<'a> Deployment<'a> {
@@ -68,7 +76,9 @@ impl<'a> Deployment<'a> {
             (false, true) => ("unset", "", context.random_region()),
             (false, false) => ("region", "--scope region", context.random_region()),
         };
-        let filter = if plan.has_filters() { format!("--filter {FILTER}") } else { String::new() };
+        let changes_filter = kind == "group" && plan.features.is_some_and(|features| features.filter_change);
+        let filter = if changes_filter { EARLIER_FILTER } else { FILTER };
+        let filter = if plan.has_filters() { format!("--filter {filter}") } else { String::new() };
         let args = format!("{kind} create {} {name} {flag} {options} {filter}", writer.stream);
         context.command(first_region, args.trim_end()).await?;
         writer.trace(&format!("created with scope {scope}"), first_region);
@@ -83,7 +93,15 @@ impl<'a> Deployment<'a> {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        Ok(Self { writer, name, is_global, history: RefCell::default(), first_region })
+        Ok(Self {
+            writer,
+            name,
+            is_global,
+            history: RefCell::default(),
+            first_region,
+            changes_filter,
+            filter_changed_at: Cell::default(),
+        })
     }
 
     /// Publishes and consumes until the faults have ended and every acknowledged event is handled. Then publishes events
@@ -108,6 +126,45 @@ impl<'a> Deployment<'a> {
         if is_regional { self.first_region } else { context.random_region() }
     }
 
+    /// Returns a client of the region in which the group or queue is active, and its description.
+    pub async fn locate(&self) -> Result<(Admin, v1::Group), Box<dyn Error>> {
+        let admin = self.writer.clients[self.reporting_region()].admin();
+        let group = Box::pin(admin.get_group(&self.writer.stream, &self.name)).await?;
+        let client = self.writer.clients.get(group.active_region.as_str()).ok_or("no region is active")?;
+        Ok((client.admin(), group))
+    }
+
+    /// Call this while no instance runs. Gives up only during the faults.
+    async fn change_filter(&self) {
+        let (writer, deadline) = (&self.writer, Instant::now() + FILTER_CHANGE_TIMEOUT);
+        while self.changes_filter
+            && self.filter_changed_at.get().is_none()
+            && (Instant::now() < deadline || writer.context.is_healed())
+        {
+            let change = async {
+                let (admin, _) = self.locate().await?;
+                Ok::<_, Box<dyn Error>>(
+                    Box::pin(admin.set_group_filter(&writer.stream, &self.name, FILTER)).await?,
+                )
+            };
+            match timeout(FILTER_CHANGE_TIMEOUT, Box::pin(change)).await {
+                Ok(Ok(_)) => {
+                    self.filter_changed_at.set(Some(Instant::now()));
+                    writer.trace("filter changed", FILTER);
+                }
+                error => writer.trace("filter change failed", format_args!("{error:?}")),
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether a member that began to join at `joined_at` can have [`EARLIER_FILTER`]. An inexact takeover can lose the change.
+    fn may_have_earlier_filter(&self, joined_at: Instant) -> bool {
+        self.changes_filter
+            && (self.filter_changed_at.get().is_none_or(|changed_at| joined_at < changed_at)
+                || self.may_repeat_work())
+    }
+
     async fn check_lag(&self, expected: ExpectedLag) {
         let (writer, context, region) = (&self.writer, self.writer.context, self.reporting_region());
         match Box::pin(wait_for_lag(context, region, &writer.stream, &self.name, expected)).await {
@@ -130,6 +187,7 @@ impl<'a> Deployment<'a> {
             let regions = [region, if has_standby { context.random_region() } else { region }];
             self.writer.trace("instances deployed", regions.join(" and "));
             if context.is_healed() {
+                Box::pin(self.change_filter()).await;
                 return regions;
             }
             let failover = failovers.next();
@@ -138,6 +196,7 @@ impl<'a> Deployment<'a> {
                 None => Instant::now() + Duration::from_millis(rand::random_range(3000..18_000)),
             };
             join_all(regions.map(|region| self.keep_running(region, Some(until), run_instance))).await;
+            Box::pin(self.change_filter()).await;
             if let Some(step) = failover {
                 region = context
                     .regions()
@@ -211,7 +270,9 @@ impl<'a> Deployment<'a> {
         self.writer.trace("event delivered", format_args!("event {number} at {position} in {region}"));
         self.writer.record_read(number, position);
         let content = self.writer.sent()[number].content;
-        if content.verdict() != Verdict::Match {
+        if content == Content::Sale && self.may_have_earlier_filter(requested_at) {
+            self.writer.count("event delivered under the earlier filter");
+        } else if content.verdict() != Verdict::Match {
             let detail =
                 format!("event {number} at {position} was delivered in {region}, but is {content:?}");
             self.writer.report(Invariant::FiltersAreExact.violated(detail));

@@ -5,7 +5,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_sdk::types::{Cursor, Lane, Offset};
+use meridian_sdk::types::{Clock as _, Cursor, Lane, Offset, SystemClock};
 use meridian_sdk::v1::event_result::Result as EventResult;
 use meridian_sdk::v1::event_service_client::EventServiceClient;
 use meridian_sdk::{PublishError, PublisherOptions, v1};
@@ -30,8 +30,8 @@ pub struct Publishers<'a, 'b> {
 }
 
 impl<'a, 'b> Publishers<'a, 'b> {
-    pub fn new(writer: &'a Writer<'b>) -> Self {
-        Self { writer, history: RefCell::default() }
+    pub fn new(writer: &'a Writer<'b>, window: Option<Duration>) -> Self {
+        Self { writer, history: RefCell::new(History { window, ..History::default() }) }
     }
 
     pub async fn publish_during_faults(&self) {
@@ -44,7 +44,7 @@ impl<'a, 'b> Publishers<'a, 'b> {
     }
 
     fn choose_key(&self) -> usize {
-        let keys = &mut self.history.borrow_mut().numbers_by_key;
+        let History { numbers_by_key: keys, created_at, .. } = &mut *self.history.borrow_mut();
         let count = keys.len();
         if count > 0 && rand::random_bool(0.6) {
             let oldest = if rand::random_bool(0.6) { count.saturating_sub(RECENT_KEY_COUNT) } else { 0 };
@@ -56,6 +56,7 @@ impl<'a, 'b> Publishers<'a, 'b> {
         keys.push(
             prefixes.iter().map(|prefix| self.writer.register(format!("{prefix}-{}", count / 3)).0).collect(),
         );
+        created_at.push((Instant::now(), SystemClock.now()));
         count
     }
 
@@ -179,6 +180,11 @@ impl<'a, 'b> Publishers<'a, 'b> {
         let (writer, mut history) = (self.writer, self.history.borrow_mut());
         let what = match outcome {
             Outcome::Stored(position) => {
+                if history.window.is_some()
+                    && history.acknowledgements().any(|(reply, _)| reply.event.key == event.key)
+                {
+                    writer.count("expired key stored again");
+                }
                 writer.record_acknowledgement(event.number, position);
                 writer.context.on_confirmation();
                 "event stored"
@@ -198,6 +204,9 @@ impl<'a, 'b> Publishers<'a, 'b> {
             None => self.writer.count("duplicate of an unacknowledged event"),
             Some((first, _)) if first.region != region => self.writer.count("duplicate in another region"),
             Some(_) => {}
+        }
+        if history.has_home_since.is_some() {
+            self.writer.count("duplicate after a conversion to a home");
         }
         let newest = history
             .acknowledgements()

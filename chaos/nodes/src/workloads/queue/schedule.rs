@@ -6,16 +6,19 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::Duration;
 
-use futures::future::join3;
+use futures::future::{join4, select};
 use meridian_sdk::types::{Clock as _, Cursor, SystemClock, Timestamp};
 use meridian_sdk::v1::get_queued_event_response::State;
 use meridian_sdk::{Admin, v1};
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::kafka::{self, IdempotentProducer, TopicPartition};
 use crate::plan::features::Deletion;
 use crate::violation::{Invariant, Violation};
 use crate::workloads::content::Content;
 use crate::workloads::deletion;
+use crate::workloads::events::history::Reading;
+use crate::workloads::events::read;
 use crate::workloads::group::deployment::{CALL_TIMEOUT, Deployment};
 use crate::workloads::retention::Trims;
 use crate::workloads::writer::{Position, SentEvent, acknowledged_events};
@@ -48,6 +51,16 @@ pub fn check_not_early(
     })
 }
 
+fn new_job(key: String, delay_ms: Option<u64>) -> SentEvent {
+    SentEvent {
+        key,
+        content: Content::LargeRefund,
+        deliver_at: delay_ms.map(|delay_ms| Timestamp(SystemClock.now().0 + delay_ms)),
+        is_distant: delay_ms == Some(DISTANT_DELAY_MS),
+        ..SentEvent::default()
+    }
+}
+
 impl<'a, 'b> Schedule<'a, 'b> {
     /// Also gives the writer's jobs delivery times.
     pub fn new(queue: &'a Deployment<'b>, is_ordered: bool) -> Self {
@@ -62,7 +75,9 @@ impl<'a, 'b> Schedule<'a, 'b> {
     pub async fn run(&self, trims: &mut Trims) {
         let writer = &self.queue.writer;
         let trim = deletion::trim_during_faults(writer, trims);
-        Box::pin(join3(self.publish_distant_jobs(), self.supersede_jobs(), trim)).await;
+        // A job that was acknowledged any later could be due after the workers have stopped.
+        let kafka = select(Box::pin(writer.context.healed()), Box::pin(self.publish_kafka_jobs()));
+        Box::pin(join4(self.publish_distant_jobs(), self.supersede_jobs(), kafka, trim)).await;
         loop {
             sleep(REPORT_INTERVAL).await;
             let unhandled = self.queue.history.borrow().unhandled_events(&writer.sent());
@@ -88,14 +103,43 @@ impl<'a, 'b> Schedule<'a, 'b> {
     }
 
     async fn publish(&self, region: &str, key: String, delay_ms: Option<u64>) -> Option<(usize, Position)> {
-        let job = SentEvent {
-            key,
-            content: Content::LargeRefund,
-            deliver_at: delay_ms.map(|delay_ms| Timestamp(SystemClock.now().0 + delay_ms)),
-            is_distant: delay_ms == Some(DISTANT_DELAY_MS),
-            ..SentEvent::default()
-        };
-        timeout(CALL_TIMEOUT, Box::pin(self.queue.writer.publish_event(region, job))).await.ok()?
+        let publish = self.queue.writer.publish_event(region, new_job(key, delay_ms));
+        timeout(CALL_TIMEOUT, Box::pin(publish)).await.ok()?
+    }
+
+    async fn publish_kafka_jobs(&self) {
+        let (writer, context) = (&self.queue.writer, self.queue.writer.context);
+        while context.cluster.plan.features.is_some_and(|features| features.kafka_jobs) {
+            let region = context.random_region();
+            let publish = async {
+                match timeout(CALL_TIMEOUT, Box::pin(self.publish_kafka_job(region))).await {
+                    Ok(Ok(position)) => writer.trace("Kafka job acknowledged", position),
+                    error => writer.trace("Kafka job failed", format_args!("in {region}: {error:?}")),
+                }
+            };
+            context.run_until_lost(region, Box::pin(publish)).await;
+            sleep(Duration::from_millis(rand::random_range(500..2000))).await;
+        }
+    }
+
+    /// Kafka's response names no lane, so the job counts as acknowledged once a reader has found its position.
+    async fn publish_kafka_job(&self, region: &'static str) -> Result<Position, kafka::Error> {
+        let writer = &self.queue.writer;
+        let partition = TopicPartition { topic: writer.stream.clone(), index: 0 };
+        let client = kafka::Client::new(writer.context, region);
+        let mut producer = Box::pin(IdempotentProducer::init(client, partition)).await?;
+        let delay_ms =
+            if rand::random_bool(0.2) { DISTANT_DELAY_MS } else { rand::random_range(0..MAX_DELAY_MS) };
+        let key = format!("kafka-{}", writer.sent().len());
+        let (number, event) = writer.register_event(new_job(key, Some(delay_ms)));
+        Box::pin(producer.send(event)).await?;
+        let find =
+            |reading: &Reading| Some(reading.events.iter().find(|event| event.number == number)?.position);
+        let mut reading = Reading::new(format!("the reader of event {number}"));
+        read(writer, region, &mut reading, |reading| find(reading).is_some()).await;
+        let position = find(&reading).expect("the reader has found the job");
+        writer.record_acknowledgement(number, position);
+        Ok(position)
     }
 
     async fn publish_distant_jobs(&self) {
@@ -127,16 +171,6 @@ impl<'a, 'b> Schedule<'a, 'b> {
         }
     }
 
-    /// Returns a client of the queue's active region, and the queue's counts.
-    async fn locate(&self) -> Result<(Admin, v1::QueueCounts), Box<dyn Error>> {
-        let (queue, writer) = (self.queue, &self.queue.writer);
-        let admin = writer.clients[queue.reporting_region()].admin();
-        let group = Box::pin(admin.get_group(&writer.stream, &queue.name)).await?;
-        let client =
-            writer.clients.get(group.active_region.as_str()).ok_or("the queue has no active region")?;
-        Ok((client.admin(), group.queue_counts.ok_or("the queue has no counts")?))
-    }
-
     async fn explain(
         &self,
         admin: &Admin,
@@ -148,7 +182,7 @@ impl<'a, 'b> Schedule<'a, 'b> {
 
     async fn state_of(&self, position: Position) -> Option<State> {
         let explain = async {
-            let (admin, _) = self.locate().await?;
+            let (admin, _) = self.queue.locate().await?;
             self.explain(&admin, position).await
         };
         let report = timeout(CALL_TIMEOUT, Box::pin(explain)).await;
@@ -180,7 +214,8 @@ impl<'a, 'b> Schedule<'a, 'b> {
     }
 
     async fn check_reports(&self, deletable: &Cursor, deleted: &Cursor) -> Result<(), Box<dyn Error>> {
-        let (writer, (admin, counts)) = (&self.queue.writer, self.locate().await?);
+        let (writer, (admin, queue)) = (&self.queue.writer, self.queue.locate().await?);
+        let counts = queue.queue_counts.ok_or("the queue has no counts")?;
         let (sent, mut reports) = (writer.sent().clone(), Vec::new());
         for (number, position) in acknowledged_events(&sent).filter(|&(number, _)| sent[number].is_distant) {
             reports.push((number, position, self.explain(&admin, position).await?));

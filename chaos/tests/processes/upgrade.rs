@@ -20,6 +20,7 @@ use crate::support::members::{GroupClient, HandledLog, new_runtime};
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 const PREVIOUS_FEATURE_LEVEL: u32 = MAX_FEATURE_LEVEL - 1;
 const EVENTS_PER_SEC: u32 = 50;
+const OLD_NODE_ERROR: &str = "older than 0.4.0";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn run(cluster: &TestCluster, line: &str) -> CommandOutput {
@@ -81,6 +82,22 @@ impl LoadedCluster<'_> {
         }
     }
 
+    /// The test's final comparison shows that no refused event was stored.
+    fn assert_features_refused(&self, region: &str, expected: &str) {
+        let file = self.cluster.test_file_path("event.json");
+        std::fs::write(&file, "1").expect("the test's directory is writable");
+        let publish = format!("publish events --file {}", file.display());
+        for line in [
+            &format!("{publish} --idempotency-key a"),
+            &format!("{publish} --delay 1h"),
+            "group create events filtered --filter key==null",
+            "group update events readers --filter key==null",
+            "queue create events filtered --filter key==null",
+        ] {
+            let _ = run(&self.cluster, &format!("{line} --region {region}")).assert_failed_with(&[expected]);
+        }
+    }
+
     fn assert_finalisation_refused(&self, contacted_region: &str, outdated_node: &str) {
         let expected = format!("still runs on node {};", self.cluster.node_id(outdated_node));
         wait_until(&expected, WAIT_TIMEOUT, || {
@@ -113,9 +130,15 @@ fn cluster_can_be_downgraded_until_finalised() {
     });
     let mut loaded = LoadedCluster { runtime: &runtime, cluster, publishers };
     loaded.wait_for_acks();
+    loaded.assert_features_refused("eu", OLD_NODE_ERROR);
+    for command in ["consume events --until-latest", "search events"] {
+        let line = format!("{command} --filter key==null --region eu");
+        let _ = run(&loaded.cluster, &line).assert_failed_with(&[OLD_NODE_ERROR]);
+    }
 
     // Upgrade. Fail over in both directions between the releases, and then between upgraded nodes.
     loaded.restart_with(current, &["eu"]);
+    loaded.assert_features_refused("eu", "meridian upgrade finalize");
     loaded.fail_over("us", "eu");
     loaded.fail_over("eu", "us");
     loaded.restart_with(current, &["us"]);

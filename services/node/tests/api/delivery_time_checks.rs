@@ -15,7 +15,7 @@ const PRODUCE_TIMEOUT_MS: i32 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 
 /// Builds a batch of an ordinary event and an event with a delivery time.
-fn batch_with_time(time: impl ToString, producer: Option<i64>) -> Bytes {
+pub fn batch_with_time(time: impl ToString, producer: Option<i64>) -> Bytes {
     let mut batch = BatchBuilder::new(Codec::Lz4);
     if let Some(id) = producer.map(ProducerId) {
         batch = batch.with_producer(IdempotentProducer {

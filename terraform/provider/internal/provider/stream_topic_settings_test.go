@@ -57,12 +57,16 @@ func TestTopicSettingsLifecycle(t *testing.T) {
 		{Config: config(topicLabels + `cleanup_policy = "delete"`), ExpectError: regexp.MustCompile(`Conflicting values for cleanup_policy`)},
 		step("max_message_bytes = 3000000\nlifecycle { ignore_changes = [labels] }", map[string]string{messageBytesLabel: "3000000", cleanupPolicyLabel: "compact"}),
 		step(topicAttributes, storedTopicLabels()),
+		// An attribute outlasts a change of `labels`. Without its attribute, a setting is one of the labels that `labels` replaces.
+		step("idempotency_window_ms = 60000\nlabels = { a = \"b\" }", map[string]string{idempotencyLabel: "60000", "a": "b"}),
+		step("idempotency_window_ms = 60000\nlabels = { a = \"c\" }", map[string]string{idempotencyLabel: "60000", "a": "c"}),
+		step("labels = { a = \"c\" }", map[string]string{"a": "c"}),
 		step("log_compaction = false\ndelete_retention_ms = 0", map[string]string{logCompactionLabel: "off", deleteRetentionLabel: "0"}),
 		step("", nil),
 	}})
 }
 
-// Labels that are set outside Terraform stay unless an attribute manages them.
+// Labels that are set outside Terraform stay unless an attribute or `labels` manages them.
 func TestTopicSettingsDrift(t *testing.T) {
 	t.Parallel()
 	c := sharedCluster(t)
@@ -80,6 +84,10 @@ func TestTopicSettingsDrift(t *testing.T) {
 		{PreConfig: setLabels, Config: config(""), PlanOnly: true},
 		{Config: config("max_message_bytes = 5"), ConfigStateChecks: repaired},
 		{PreConfig: setLabels, Config: config("max_message_bytes = 5"), ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionUpdate), ConfigStateChecks: repaired},
+		// `labels` manages all labels, so the plan shows that it removes them.
+		{Config: config("labels = {}")},
+		{PreConfig: setLabels, Config: config("labels = {}"), ConfigPlanChecks: expectStreamAction(plancheck.ResourceActionUpdate),
+			ConfigStateChecks: []statecheck.StateCheck{expectStreamValue("effective_labels", knownvalue.MapSizeExact(0))}},
 	}})
 }
 

@@ -25,12 +25,16 @@ impl Worker {
     ///
     /// # Errors
     /// Fails if the node rejects the request.
-    pub async fn join(
+    pub async fn join(region: &Region, names: (&str, &str), workers: usize) -> Result<Vec<Self>, BenchError> {
+        Self::join_with_settings(region, names, QueueSettings::default(), workers).await
+    }
+
+    pub async fn join_with_settings(
         region: &Region,
         (stream, queue): (&str, &str),
+        settings: QueueSettings,
         workers: usize,
     ) -> Result<Vec<Self>, BenchError> {
-        let settings = QueueSettings::default();
         region.client.admin().put_queue(stream, queue, settings, StartFrom::Start).await?;
         let stream = StreamRef { tenant: "default".to_owned(), stream: stream.to_owned() };
         let mut connected_workers = Vec::new();

@@ -26,6 +26,7 @@ pub mod restored_letters;
 mod retention;
 pub mod rows;
 mod schedule;
+mod schedule_keys;
 pub(crate) mod schedule_page;
 pub mod scheduling;
 pub mod status;

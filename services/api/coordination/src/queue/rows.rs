@@ -114,9 +114,8 @@ impl Queue {
                 .collect();
             rows.push(page_row(key, v1::StoredJobs { jobs, ..v1::StoredJobs::default() }));
         }
-        for (number, page) in self.schedule.take_dirty_pages() {
+        for (number, schedule) in self.schedule.take_dirty_pages() {
             let key = [&schedule_key_prefix(id)[..], &number.to_be_bytes()].concat();
-            let schedule = page.map(SchedulePage::to_stored);
             rows.push(page_row(key, v1::StoredJobs { schedule, ..v1::StoredJobs::default() }));
         }
         if bitmaps_come_last {

@@ -325,21 +325,59 @@ fn excluded_events_are_settled_without_a_lease() {
     assert_eq!((harness.drain(), harness.counts()), (vec![(0, 1)], (0, 0, 0)));
 }
 
+/// Returns one of the times that are spread over 30 days, in no order.
+fn scattered_time(offset: u64) -> u64 {
+    10_000_000_000 + (offset.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) % (30 * DAY_MS)
+}
+
+/// Returns the memory that each further waiting event takes in a key-ordered queue that already has many.
+fn bytes_per_ordered_event(key_count: u64) -> f64 {
+    const EVENTS_PER_BATCH: u64 = 1_024;
+    const EVENTS_PER_HALF: u64 = 32 * EVENTS_PER_BATCH;
+    let mut harness = Harness::new(true);
+    let [first_half, both_halves] = [0, EVENTS_PER_HALF].map(|start| {
+        for first in (start..start + EVENTS_PER_HALF).step_by(EVENTS_PER_BATCH as usize) {
+            let offsets = first..first + EVENTS_PER_BATCH;
+            let keys: Vec<_> =
+                offsets.clone().map(|offset| format!("order-{}", offset % key_count)).collect();
+            let events: Vec<_> = keys.iter().map(String::as_str).zip(offsets.map(scattered_time)).collect();
+            harness.feed(0, first, &events);
+            assert_eq!(harness.drain(), []);
+        }
+        harness.queue.memory_bytes()
+    });
+    let end = 2 * EVENTS_PER_HALF;
+    harness.feed(0, end, &[("order-7", 0), ("other", 0)]);
+    assert_eq!((harness.drain(), harness.counts()), (vec![(0, end + 1)], (end + 1, 0, 0)));
+    (both_halves - first_half) as f64 / EVENTS_PER_HALF as f64
+}
+
+#[test]
+fn ordered_event_takes_under_9_bytes_if_keys_are_few() {
+    let bytes = bytes_per_ordered_event(1_000);
+    assert!(bytes < 9.0, "{bytes}");
+}
+
+#[test]
+fn ordered_event_takes_under_21_bytes_if_keys_are_distinct() {
+    let bytes = bytes_per_ordered_event(u64::MAX);
+    assert!(bytes < 21.0, "{bytes}");
+}
+
 /// The events outnumber both the job table and the bitmap's range.
 #[test]
 fn large_schedule_takes_under_ten_bytes_per_event_and_drains_in_bounded_memory() {
     let (mut harness, count) = (Harness::new(false), MAX_JOBS as u64 + 5_000);
-    let time_of =
-        |offset: u64| 10_000_000_000 + (offset.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20) % (30 * DAY_MS);
     for first in (0..count).step_by(10_000) {
-        let events: Vec<_> = (first..count.min(first + 10_000)).map(|offset| ("", time_of(offset))).collect();
+        let events: Vec<_> =
+            (first..count.min(first + 10_000)).map(|offset| ("", scattered_time(offset))).collect();
         harness.feed(0, first, &events);
     }
     harness.feed(0, count, &[("", 0)]);
     assert_eq!((harness.drain(), harness.counts()), (vec![(0, count)], (count, 0, 0)));
     let bytes = harness.queue.memory_bytes();
     assert!(bytes < count as usize * 8, "{bytes}");
-    assert_eq!(harness.listed(1)[0].1, (0..count).map(time_of).min().unwrap());
+    assert_eq!(harness.listed(1)[0].1, (0..count).map(scattered_time).min().unwrap());
 
     harness.time_ms = 20_000_000_000;
     for _ in 0..20 {

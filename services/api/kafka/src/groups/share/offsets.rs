@@ -1,8 +1,8 @@
 //! Handles DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets.
 //!
 //! A partition's start offset is the first unsettled offset of its lane. A reset applies to the whole work queue: lanes
-//! that the request does not name also restart at their start offset, so settled events beyond that offset are
-//! redelivered.
+//! that the request does not name restart at their start offset, or at an earlier scheduled event, so settled events
+//! beyond that offset are redelivered.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,8 +46,11 @@ async fn queue_cursor<C: Caller>(
     name: &GroupName,
 ) -> Result<Option<Cursor>, ApiError> {
     let queue = get_queue(caller, stream.name.as_str(), &name.name).await?;
-    let cursor = queue.map(|queue| Cursor::from_bytes(&queue.cursor)).transpose();
-    cursor.map_err(|error| ApiError::new(Reason::Internal, error.to_string()))
+    queue.map(|queue| parse_cursor(&queue.cursor)).transpose()
+}
+
+fn parse_cursor(bytes: &[u8]) -> Result<Cursor, ApiError> {
+    Cursor::from_bytes(bytes).map_err(|error| ApiError::new(Reason::Internal, error.to_string()))
 }
 
 async fn find_topic<C: Caller>(caller: &C, name: &str) -> Result<Topic, ShareError> {
@@ -151,19 +154,26 @@ async fn set_start_offsets<C: Caller>(
     lanes: impl Iterator<Item = (Lane, Offset)>,
 ) -> Result<(), ApiError> {
     let current_cursor = queue_cursor(caller, stream, name).await?;
-    let mut cursor = current_cursor.clone().unwrap_or_else(|| Cursor::start(stream.id));
+    let (stream_id, stream, group) =
+        (stream.id, Some(stream_ref(stream.name.as_str())), name.name.to_string());
+    let reset_request = |cursor: &Cursor, dry_run| {
+        let to = Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(cursor.to_bytes().into())) });
+        v1::ResetGroupRequest { stream: stream.clone(), group: group.clone(), to, dry_run }
+    };
+    let mut cursor = match &current_cursor {
+        // The queue's cursor is past its scheduled events, which a reset discards. A dry run's cursor stops at them.
+        Some(current) => parse_cursor(&caller.call_rpc(reset_request(current, true)).await?.before)?,
+        None => Cursor::start(stream_id),
+    };
     lanes.for_each(|(lane, start_offset)| cursor.set(lane.origin, lane.partition, start_offset));
-    let (stream, group) = (Some(stream_ref(stream.name.as_str())), name.name.to_string());
-    let cursor = cursor.to_bytes().into();
     if current_cursor.is_none() {
         let settings = initial_queue_settings(caller, &name.name).await?;
-        let request =
-            v1::PutQueueRequest { stream, group, settings, start_cursor: Some(cursor), ..Default::default() };
-        caller.call_rpc(request).await?;
+        let start_cursor = Some(cursor.to_bytes().into());
+        caller
+            .call_rpc(v1::PutQueueRequest { stream, group, settings, start_cursor, ..Default::default() })
+            .await?;
     } else {
-        let reset_target = Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(cursor)) });
-        let request = v1::ResetGroupRequest { stream, group, to: reset_target, dry_run: false };
-        caller.call_rpc(request).await?;
+        caller.call_rpc(reset_request(&cursor, false)).await?;
     }
     Ok(())
 }

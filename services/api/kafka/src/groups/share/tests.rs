@@ -118,8 +118,11 @@ impl Fixture {
             let Some(v1::group_start::From::Cursor(cursor)) = request.to.unwrap().from else {
                 panic!("no cursor")
             };
-            queue.lock().cursor = cursor;
-            Ok(v1::ResetGroupResponse::default())
+            let before = queue.lock().cursor.clone();
+            if !request.dry_run {
+                queue.lock().cursor = cursor;
+            }
+            Ok(v1::ResetGroupResponse { before, ..Default::default() })
         });
         backend
             .on_rpc(|_: v1::ListShareGroupSettingsRequest| Ok(v1::ListShareGroupSettingsResponse::default()));

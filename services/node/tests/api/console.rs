@@ -326,6 +326,17 @@ async fn session_has_key_permissions_and_ends_on_revocation() {
         cross_site_browser.send(Method::DELETE, "/session", "", Body::empty()).await.status(),
         StatusCode::FORBIDDEN
     );
+    let publish = publish_request("orders", vec![event_with_value("x")]);
+    let result =
+        cross_site_browser.call::<v1::PublishResponse>("/meridian.v1.EventService/Publish", &publish).await;
+    assert_eq!(result.unwrap_err().code(), Code::PermissionDenied);
+    // Cookies ignore ports, so the client listener receives the session too. It does not accept it.
+    let mut client_port = Browser { address: node.config.listen.client.to_string(), ..cross_site_browser };
+    client_port.headers.retain(|(name, _)| *name == COOKIE);
+    let response = client_port
+        .send(Method::POST, "/v1/streams/orders/events", "application/json", r#"{"value":1}"#)
+        .await;
+    assert_eq!(response.status(), StatusCode::UNAUTHORIZED);
     assert_eq!(billing_browser.who_am_i().await, Ok("service:billing".into()));
 
     let read_request =

@@ -47,6 +47,7 @@ mod link_controls;
 mod link_settings;
 mod lost_sources;
 mod memory_limit;
+mod messaging_combinations;
 mod metering;
 mod mirror_retention;
 mod move_reads;

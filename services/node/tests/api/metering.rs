@@ -14,6 +14,9 @@ use meridian_wire::{Message as _, Reason, v1};
 use crate::access::{
     self, create_service_account, owner_admin, read_owner_key, stream_settings, with_api_key,
 };
+use crate::homes::{client, complete_jobs};
+use crate::http_publish::post;
+use crate::messaging_combinations::{create_queue, matching_offsets};
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
 use crate::support::*;
 
@@ -118,6 +121,28 @@ async fn ingress_excludes_old_events_and_retries() {
     assert_no_alarm(&admin).await;
     assert_eq!(node.read_metric("meridian_usage_reports_waiting").await, 0);
     assert!(node.read_metric("meridian_usage_unsealed_seconds").await < TEST_TIMEOUT.as_secs());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_excludes_filtered_out_events_and_repeated_idempotency_keys() {
+    const FILTER: &str = "value > 0";
+    let node = TestNode::start_mid_month(|_| {}).await;
+    let admin = admin_client(&node);
+    start_metering(&admin).await;
+    node.create_stream("orders", 1).await;
+    let large_zero = format!("0.{}", "0".repeat(10_000));
+    node.publish_batch(batch_request("orders", 0, batch_of(&[&large_zero, "1"], None))).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(post(&node, "", r#"{"idempotency_key":"a","value":2}"#).await.status, 200);
+    }
+    create_queue(&admin, FILTER, false).await;
+    assert_eq!(Vec::from_iter(complete_jobs(&node, 2).await), ["1", "2"]);
+    assert_eq!(matching_offsets(&client(&node), FILTER, 2).await, [1, 2]);
+    wait_until_sealed(&admin).await;
+    assert_eq!(total_usage(&admin, "orders", "ingress").await, stored_bytes(&admin, "orders").await);
+    let egress = total_usage(&admin, "orders", "egress").await;
+    assert!((100..1000).contains(&egress), "{egress}");
+    assert_no_alarm(&admin).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

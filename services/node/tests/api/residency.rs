@@ -41,7 +41,7 @@ fn client(node: &TestNode) -> Client {
     Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default()).unwrap()
 }
 
-fn in_shop(client: &Client) -> Client {
+pub fn in_shop(client: &Client) -> Client {
     let tenant = TenantName::new("shop").unwrap();
     client.with_options(ClientOptions { tenant, ..ClientOptions::default() }).unwrap()
 }

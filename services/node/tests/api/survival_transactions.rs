@@ -10,7 +10,9 @@ use kafka_protocol::messages::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, GroupId, InitProducerIdRequest,
     OffsetFetchRequest, ProducerId, TransactionalId, TxnOffsetCommitRequest,
 };
-use meridian_batch::set_transactional_flag;
+use meridian_batch::{
+    BatchBuilder, Codec, Event, IdempotentProducer, ProducerSequence, set_transactional_flag,
+};
 use meridian_sdk::{Client, ClientOptions};
 use meridian_wire::v1;
 
@@ -118,14 +120,20 @@ impl<'a> Producer<'a> {
         retry(self.node, add).await
     }
 
-    fn batch(&self, value: i64) -> bytes::Bytes {
-        set_transactional_flag(batch_of(&[&value.to_string()], Some((self.id.0, self.epoch, self.sequence))))
+    fn batch(&self, event: &Event) -> bytes::Bytes {
+        let mut batch = BatchBuilder::new(Codec::None).with_producer(IdempotentProducer {
+            id: meridian_types::ProducerId(self.id.0),
+            epoch: meridian_types::ProducerEpoch(self.epoch),
+            base_sequence: ProducerSequence::new(self.sequence).unwrap(),
+        });
+        batch.push(event).unwrap();
+        set_transactional_flag(batch.build().unwrap())
     }
 
-    async fn produce(&self, value: i64) -> Result<(), ResponseError> {
+    async fn produce(&self, stream: &'static str, event: &Event) -> Result<(), ResponseError> {
         let produce = async |client: &mut KafkaClient| {
             client
-                .produce(STREAM, self.batch(value), 5000)
+                .produce(stream, self.batch(event), 5000)
                 .await
                 .err()
                 .as_ref()
@@ -135,8 +143,12 @@ impl<'a> Producer<'a> {
     }
 
     async fn send(&mut self, value: i64) {
-        self.add(STREAM).await.unwrap();
-        self.produce(value).await.unwrap();
+        self.send_event(STREAM, &event(value.to_string())).await;
+    }
+
+    pub async fn send_event(&mut self, stream: &'static str, event: &Event) {
+        self.add(stream).await.unwrap();
+        self.produce(stream, event).await.unwrap();
         self.sequence += 1;
     }
 
@@ -230,7 +242,9 @@ async fn open_transactions_end_without_their_first_home_and_keep_their_outcomes_
     // Pause ap first, because eu could not fetch what only ap has.
     pause(ap).await;
     pause(eu).await;
-    assert!(KafkaClient::connect(us).await.produce(STREAM, unconfirmed.batch(3), 200).await.is_err());
+    assert!(
+        KafkaClient::connect(us).await.produce(STREAM, unconfirmed.batch(&event("3")), 200).await.is_err()
+    );
 
     force_failover_to_eu(eu).await;
     commits.commit(2).await;
@@ -290,7 +304,12 @@ async fn open_transaction_aborts_whole_if_its_out_of_sync_home_is_removed() {
     pause(&eu).await;
     // The home acknowledges this batch once it is out of sync.
     let produce = async |client: &mut KafkaClient| {
-        client.produce(STREAM, producer.batch(91), 5000).await.err().as_ref().map_or(0, ResponseError::code)
+        client
+            .produce(STREAM, producer.batch(&event("91")), 5000)
+            .await
+            .err()
+            .as_ref()
+            .map_or(0, ResponseError::code)
     };
     retry(&us, produce).await.unwrap();
     us.request_stop();
@@ -319,7 +338,7 @@ async fn id_fences_across_regions_and_moves_and_excluded_streams_are_refused() {
     let mut successor = Producer::init(eu, "processor").await;
     force_failover_to_eu(eu).await;
     assert_eq!(zombie.end(true).await, Err(ResponseError::ProducerFenced));
-    assert!(zombie.produce(91).await.is_err());
+    assert!(zombie.produce(STREAM, &event("91")).await.is_err());
     assert_eq!(successor.add("clicks").await, Err(ResponseError::PolicyViolation));
     successor.commit(1).await;
     Box::pin(assert_committed(&nodes, &[1])).await;

@@ -4,8 +4,10 @@ use meridian_sdk::{GroupItem, GroupOptions};
 use meridian_wire::v1::link_service_client::LinkServiceClient;
 
 use super::*;
+use crate::http_publish::post;
 use crate::kafka_groups::{commit, join_group, retry_while_not_coordinator, send_heartbeat, sync_group};
 use crate::link_controls;
+use crate::messaging_combinations::{QUEUE, create_queue, in_an_hour, wait_for_schedule};
 use crate::survival::survive;
 
 async fn tenant(admin: &Admin, name: &str) -> v1::Tenant {
@@ -51,6 +53,7 @@ async fn stop(node: &mut TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_restriction_moves_groups_queues_and_open_transactions() {
+    const FILTER: &str = "key == 'reminder'";
     let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
     let clients: Vec<Client> = nodes.iter().map(client).collect();
     let (us, eu) = (clients[0].admin(), clients[1].admin());
@@ -58,6 +61,12 @@ async fn first_restriction_moves_groups_queues_and_open_transactions() {
     let lane = Box::pin(fail_first_job_and_commit(&nodes[1], "orders")).await;
     wait_until("us has the state", async || is_on_disk(&nodes[0], "orders-note")).await;
     let producer = Box::pin(open_transaction(&nodes[1])).await;
+    Box::pin(eu.create_filtered_group("orders", "filtered", StartFrom::Start, None, FILTER)).await.unwrap();
+    create_queue(&eu, FILTER, true).await;
+    let reminder =
+        format!(r#"{{"idempotency_key":"a","key":"reminder","value":1,"deliver_at":{}}}"#, in_an_hour());
+    assert_eq!(post(&nodes[1], "", &reminder).await.status, 200);
+    wait_for_schedule(&eu, &[1]).await;
 
     eu.move_tenant_to_regions("default", &names(&["eu"])).await.unwrap();
     wait_until_left(&eu, "us").await;
@@ -65,13 +74,21 @@ async fn first_restriction_moves_groups_queues_and_open_transactions() {
     wait_for_note(&eu, "processor", "pending").await;
     assert!(!move_tenant(&us, "default", &["eu"]).await.has_unerasable_group_state);
     assert_restricted_to(us.list_groups(None).await, &["eu"]);
-    for text in ["orders-note", "orders-error"] {
+    for text in ["orders-note", "orders-error", FILTER] {
         assert!(!is_on_disk(&nodes[0], text), "{text}");
     }
 
     stop(&mut nodes[1]).await;
     nodes[1].restart().await;
     Box::pin(wait_for_texts(&nodes[1], lane)).await;
+    for group in ["filtered", QUEUE] {
+        assert_eq!(Box::pin(eu.get_group("orders", group)).await.unwrap().filter, FILTER);
+    }
+    // The repeat stores nothing, and the next event waits for its key.
+    assert_eq!(post(&nodes[1], "", &reminder).await.status, 200);
+    publish_with_key(&nodes[1], "orders", "reminder").await;
+    assert_eq!(nodes[1].end_offset("orders", 0).await, 3);
+    wait_for_schedule(&eu, &[1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,15 +17,16 @@ use crate::plan::{JetStreamSyncMode, SystemUnderTest};
 use crate::server::{BuildProfile, CURRENT_BUILD_PROFILE};
 
 /// The benchmarks in the order in which they run, and the seconds that the earlier ones must leave for each.
-const RESERVED_SECS_BY_BENCHMARK: [(&str, u64); 6] = [
+const RESERVED_SECS_BY_BENCHMARK: [(&str, u64); 7] = [
     ("lateness", 10),
     ("filter", 25),
     ("idempotency", 50),
     ("burst", 45),
     ("job-memory", 65),
+    ("ordered-job-memory", 130),
     ("key-memory", 70),
 ];
-const SUITE_TIME_LIMIT: Duration = Duration::from_secs(350);
+const SUITE_TIME_LIMIT: Duration = Duration::from_secs(900);
 
 /// Runs the benchmarks in `selected_names` (all if empty) in a new directory and returns a Markdown table.
 ///
@@ -56,6 +57,9 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
                 "idempotency" => Box::pin(idempotency::measure_rate(&bench, scale, &mut results)).await,
                 "burst" => Box::pin(jobs::measure_burst(&bench, scale, &mut results)).await,
                 "job-memory" => Box::pin(jobs::measure_memory(&bench, scale, deadline, &mut results)).await,
+                "ordered-job-memory" => {
+                    Box::pin(jobs::measure_ordered_memory(&bench, scale, deadline, &mut results)).await
+                }
                 _ => Box::pin(idempotency::measure_memory(&bench, scale, deadline, &mut results)).await,
             }
         };
@@ -112,6 +116,11 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn measures_memory_of_waiting_jobs() {
         assert_reports("job-memory", &["10,000 waiting jobs", "with 10,000 other jobs"]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn measures_memory_of_ordered_jobs() {
+        assert_reports("ordered-job-memory", &["(ordered, 1,000 keys)", "(ordered, distinct keys)"]).await;
     }
 
     #[tokio::test(flavor = "multi_thread")]

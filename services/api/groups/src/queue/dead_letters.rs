@@ -492,7 +492,7 @@ impl QueueHandle {
         self.manager.refresh_first_retained_offsets(&self.group_cell).await;
         Box::pin(self.manager.skip_markers_and_aborted_events(&self.coordinator, &self.id, &self.group_cell))
             .await;
-        self.start_lane_inspection();
+        self.wait_for_lane_inspection().await;
         self.recount_dead_letters().await;
         let Ok((streams, _)) = self.update(|queue_state, _| queue_state.queue.dead_letter_streams()) else {
             return;

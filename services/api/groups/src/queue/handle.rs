@@ -125,6 +125,7 @@ impl QueueHandle {
         if matches!(response.state(), State::Waiting | State::Done)
             && response.tries == 0
             && response.reason.is_empty()
+            && !is_scheduled
             && let Some(withheld) =
                 Box::pin(explain_if_withheld_by_transaction(&self.manager, position)).await
         {

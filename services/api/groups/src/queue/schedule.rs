@@ -1,6 +1,7 @@
 //! Reports a queue's scheduled and filtered events, and finds them while the queue has no workers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use meridian_coordination::queue::jobs::EventPosition;
 use meridian_coordination::queue::scheduling::{deleted_before_delivery_status, delivery_time};
@@ -8,6 +9,7 @@ use meridian_coordination::stored::GroupId;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_types::Lane;
 use meridian_wire::{ApiError, Reason, v1};
+use tokio::time::Instant;
 use v1::get_queued_event_response::State;
 
 use super::handle::QueueHandle;
@@ -18,6 +20,9 @@ use crate::runtime::coordinator::{Coordinator, GroupCell};
 /// Number of lanes whose next event one inspection reads.
 const MAX_LANES_PER_INSPECTION: usize = 16;
 const MAX_BYTES_PER_INSPECTION: usize = 1 << 20;
+/// The longest time for which a query waits for an inspection, and for the reader that it starts.
+const INSPECTION_TIMEOUT: Duration = Duration::from_millis(500);
+const INSPECTION_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Calls [`QueueHandle::start_lane_inspection`] if `cell` holds a queue.
 pub fn inspect_lanes_of(
@@ -42,7 +47,7 @@ impl QueueHandle {
         &self,
         limit: u32,
     ) -> Result<v1::ListScheduledEventsResponse, ApiError> {
-        self.start_lane_inspection();
+        self.wait_for_lane_inspection().await;
         Box::pin(self.manager.refresh_first_retained_offsets(&self.group_cell)).await;
         let (events, ticket) =
             self.update(|queue_state, now| queue_state.queue.scheduled_events(limit as usize, now))?;
@@ -90,6 +95,20 @@ impl QueueHandle {
                 // A failure means that the queue was deleted or reset.
                 let _ = queue.update(|queue_state, _| queue_state.is_inspecting_lanes = false);
             });
+        }
+    }
+
+    /// Like [`Self::start_lane_inspection`], but waits briefly, so that a query includes the events that it finds.
+    pub(super) async fn wait_for_lane_inspection(&self) {
+        let Ok((false, _)) = self.update(|queue_state, _| queue_state.has_reader_task) else { return };
+        self.start_lane_inspection();
+        let deadline = Instant::now() + INSPECTION_TIMEOUT;
+        while Instant::now() < deadline
+            && let Ok((true, _)) = self.update(|queue_state, _| {
+                queue_state.is_inspecting_lanes || queue_state.has_reader_task && !queue_state.has_caught_up
+            })
+        {
+            tokio::time::sleep(INSPECTION_POLL_INTERVAL).await;
         }
     }
 

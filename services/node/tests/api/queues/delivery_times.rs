@@ -69,14 +69,15 @@ async fn assert_no_job(node: &TestNode) {
     assert_eq!(receive(queue_client(node), request).await.unwrap(), []);
 }
 
-/// Waits for the numbers of scheduled events, of lost events and of events that count as lag.
+/// Returns the numbers of scheduled events, of lost events and of events that count as lag.
+async fn counts(node: &TestNode) -> (u64, u64, u64) {
+    let group = get_group(node).await;
+    let counts = group.queue_counts.unwrap();
+    (counts.scheduled, counts.dropped, group.lag.unwrap().events)
+}
+
 async fn wait_for_counts(node: &TestNode, expected: (u64, u64, u64)) {
-    wait_until(&format!("the counts are {expected:?}"), async || {
-        let group = get_group(node).await;
-        let counts = group.queue_counts.unwrap();
-        (counts.scheduled, counts.dropped, group.lag.unwrap().events) == expected
-    })
-    .await;
+    wait_until(&format!("the counts are {expected:?}"), async || counts(node).await == expected).await;
 }
 
 async fn list(node: &TestNode, group: &str, limit: u32) -> Result<Vec<(u64, u64)>, ApiError> {
@@ -115,7 +116,7 @@ async fn waiting_jobs_are_shown_without_workers_and_survive_a_restart() {
     publish(node, &[("a", "second", second), ("a", "first", first), ("a", "now", 0)]).await;
     let status = explain(node, 0).await;
     assert_eq!((status.state(), status.until_ms), (State::Delayed, second));
-    wait_for_counts(node, (2, 0, 1)).await;
+    assert_eq!(counts(node).await, (2, 0, 1), "the first query waits until the events are read");
     finish(node, "now").await;
 
     restart(node).await;
@@ -222,8 +223,12 @@ async fn compacted_job_is_lost() {
     finish(node, "latest").await;
     wait_until("the job is compacted", async || explain(node, 0).await.state() == State::Lost).await;
     clock.advance_hours(1);
+    let status = explain(node, 0).await;
+    assert!(status.state() == State::Lost && status.reason.contains("compaction"), "{status:?}");
     assert_no_job(node).await;
     wait_for_counts(node, (0, 1, 0)).await;
+    assert_eq!(explain(node, 0).await.state(), State::Lost);
+    assert_eq!(node.read_metric(r#"meridian_queue_lost_events{stream="jobs",group="billing"}"#).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -29,7 +29,7 @@ pub struct QueueDetails {
     /// Number of events lost: `events_deleted_unprocessed`, plus dead letters whose stream was deleted.
     #[serde(rename = "lost")]
     lost_events: u64,
-    /// Events deleted by retention or a trim before a worker processed them.
+    /// Events deleted by retention, a trim or compaction before a worker processed them.
     #[serde(rename = "dropped")]
     events_deleted_unprocessed: u64,
     settings: QueueSettingsOutput,
@@ -97,8 +97,8 @@ impl QueueDetails {
             let dropped = human::format_event_count(self.events_deleted_unprocessed);
             let dropped = Severity::Warning.paint(&dropped);
             page.append_line(format_args!(
-                "lost:         {dropped} never processed (deleted by retention or a trim, or part of a \
-                 skipped transaction). This may be an overestimate if the stream has transactions"
+                "lost:         {dropped} never processed (deleted by retention, a trim or compaction, or part of \
+                 a skipped transaction). This may be an overestimate if the stream has transactions"
             ));
         }
         if self.lost_events > self.events_deleted_unprocessed {

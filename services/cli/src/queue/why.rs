@@ -43,6 +43,8 @@ enum QueuedEventState {
     /// The event is before the queue's start position.
     #[serde(rename = "before-queue")]
     BeforeQueueStart,
+    /// The event does not match the queue's filter.
+    FilteredOut,
     #[serde(rename = "dead")]
     DeadLettered,
     /// The stream deleted the event before it was processed.
@@ -100,8 +102,9 @@ impl QueuedEventStatus {
             State::Leased => QueuedEventState::Leased,
             State::Delayed => QueuedEventState::Delayed,
             State::BehindKey => QueuedEventState::BlockedByKey,
-            // The node reports events before the queue's start position as `Done` with a reason. Completed events have
-            // no reason.
+            // The node reports filtered events, and those before the queue's start position, as `Done` with a reason.
+            // Completed events have no reason.
+            State::Done if response.reason.contains("filter") => QueuedEventState::FilteredOut,
             State::Done if !response.reason.is_empty() => QueuedEventState::BeforeQueueStart,
             State::Done => QueuedEventState::Done,
             State::Dead => QueuedEventState::DeadLettered,
@@ -152,7 +155,9 @@ impl QueuedEventStatus {
                 format!("blocked by event {blocking_event}, which has the same key and is not completed yet")
             }
             QueuedEventState::Done => "completed: it will not be delivered again".to_owned(),
-            QueuedEventState::BeforeQueueStart | QueuedEventState::TransactionMarkerOrAborted => {
+            QueuedEventState::BeforeQueueStart
+            | QueuedEventState::FilteredOut
+            | QueuedEventState::TransactionMarkerOrAborted => {
                 format!("not delivered: {}", self.last_failure_reason)
             }
             QueuedEventState::BlockedByTransaction => {
@@ -160,7 +165,16 @@ impl QueuedEventStatus {
                  earlier one in the partition"
                     .to_owned()
             }
-            QueuedEventState::DeletedUnprocessed => format!("lost: {}", self.last_failure_reason),
+            QueuedEventState::DeletedUnprocessed if self.last_failure_reason.contains("compaction") => {
+                format!("lost: {}", self.last_failure_reason)
+            }
+            // The node's other reasons are released JSON, and predate compaction.
+            QueuedEventState::DeletedUnprocessed => {
+                format!(
+                    "lost: {} (in a compacted stream, compaction is another possible cause)",
+                    self.last_failure_reason
+                )
+            }
             QueuedEventState::DeadLettered => format!("in the dead-letter queue: {failures}"),
             QueuedEventState::Waiting if self.attempt_count == 0 => "waiting for a worker".to_owned(),
             QueuedEventState::Waiting => format!("waiting for a worker: {failures}"),
@@ -253,7 +267,13 @@ mod tests {
             ),
             (State::Dead, 5, "no mail", "in the dead-letter queue: 5 attempts failed, last reason: no mail"),
             (State::Dead, 0, "no JSON", "in the dead-letter queue: no JSON"),
-            (State::Lost, 0, "retention dropped it", "lost: retention dropped it"),
+            (
+                State::Lost,
+                0,
+                "retention dropped it",
+                "lost: retention dropped it (in a compacted stream, compaction is another possible cause)",
+            ),
+            (State::Lost, 0, "compaction deleted it", "lost: compaction deleted it"),
             (State::Done, 1, "", "completed: it will not be delivered again"),
             (State::Done, 0, "the queue begins behind it", "not delivered: the queue begins behind it"),
             (State::NoEvent, 0, "its transaction was aborted", "not delivered: its transaction was aborted"),
@@ -266,6 +286,13 @@ mod tests {
         ] {
             assert_eq!(describe(response(state, tries, reason)), expected);
         }
+    }
+
+    #[test]
+    fn filtered_event_has_its_own_state() {
+        let filtered = response(State::Done, 0, "the event does not match the queue's filter");
+        let status = QueuedEventStatus::new(filtered, &RegionNames::new()).unwrap();
+        assert_eq!(serde_json::to_value(status).unwrap()["state"], "filtered-out");
     }
 
     #[test]

@@ -106,7 +106,7 @@ export function triesText({ maxTries, retryAfterMs }: Pick<QueueSettings, 'maxTr
 export function lostText(lost: bigint, dropped = 0n): string | undefined {
   const parts = [
     dropped > 0n &&
-      `${pluralise(dropped, 'event')} never processed because of retention, a trim or a skipped transaction (an upper bound if the stream has transactions)`,
+      `${pluralise(dropped, 'event')} never processed because of retention, a trim, compaction or a skipped transaction (an upper bound if the stream has transactions)`,
     lost > 0n && `${pluralise(lost, 'event')} lost when the dead-letter stream was deleted`,
   ];
   return parts.filter(Boolean).join('; ') || undefined;

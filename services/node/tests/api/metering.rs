@@ -140,8 +140,8 @@ async fn usage_excludes_filtered_out_events_and_repeated_idempotency_keys() {
     assert_eq!(matching_offsets(&client(&node), FILTER, 2).await, [1, 2]);
     wait_until_sealed(&admin).await;
     assert_eq!(total_usage(&admin, "orders", "ingress").await, stored_bytes(&admin, "orders").await);
-    let egress = total_usage(&admin, "orders", "egress").await;
-    assert!((100..1000).contains(&egress), "{egress}");
+    // The consumer's share of the first batch, the whole second batch, and the two jobs' values.
+    assert_eq!(total_usage(&admin, "orders", "egress").await, 9 + 69 + 2);
     assert_no_alarm(&admin).await;
 }
 

@@ -29,6 +29,7 @@ type group struct {
 	queue *queue
 	// In the order in which they joined.
 	members     []*member
+	departed    []string
 	assignments []assignment
 	generation  uint64
 }
@@ -118,6 +119,10 @@ func (n *node) Heartbeat(ctx context.Context, request *meridianv1.HeartbeatReque
 func (g *group) onHeartbeat(request *meridianv1.HeartbeatRequest, hlc uint64) (*member, error) {
 	g.expireMembers()
 	caller := &member{id: request.GetMember(), instance: request.GetInstance()}
+	// A heartbeat that the member cancelled can arrive after its last one, and must not add it again.
+	if slices.Contains(g.departed, caller.id) {
+		return caller, nil
+	}
 	switch index := slices.IndexFunc(g.members, func(other *member) bool {
 		return other.id == caller.id || other.instance != "" && other.instance == caller.instance
 	}); {
@@ -147,6 +152,7 @@ func (g *group) onHeartbeat(request *meridianv1.HeartbeatRequest, hlc uint64) (*
 	}
 	if request.GetLeaves() {
 		g.members = slices.DeleteFunc(g.members, func(other *member) bool { return other == caller })
+		g.departed = append(g.departed, caller.id)
 	}
 	g.rebalance()
 	return caller, nil

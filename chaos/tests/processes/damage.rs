@@ -16,6 +16,7 @@ const STREAM: &str = "flipped";
 const TIMEOUT: Duration = Duration::from_secs(60);
 const EVENTS_PER_PUBLISH: u64 = 400;
 const DAMAGED_EVENT_NUMBER: u64 = 250;
+const BLOCK_BYTES: usize = 4096;
 
 fn event_line(number: u64) -> String {
     format!(r#"{{"number":{number},"marker":"event-{number}-of-the-damage-test"}}"#)
@@ -32,8 +33,10 @@ pub fn find_in_volume(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             Err(error) => panic!("{} cannot be read: {error}", path.display()),
         };
-        let matching_windows =
-            content.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes);
+        // Most of a file is preallocated, and searching it byte by byte takes a development build many seconds.
+        let used_blocks = content.chunks(BLOCK_BYTES).rposition(|block| block != [0; BLOCK_BYTES]);
+        let used = &content[..content.len().min(used_blocks.map_or(0, |last| last + 2) * BLOCK_BYTES)];
+        let matching_windows = used.windows(bytes.len()).enumerate().filter(|(_, window)| *window == bytes);
         locations.extend(matching_windows.map(|(offset, _)| (path.clone(), offset as u64)));
     }
     locations
@@ -257,6 +260,8 @@ fn former_replica_supplies_frames_for_repair() {
         ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None },
         2,
     );
+    // Balancing could move the only replica away from the node whose disk the test damages.
+    let _ = cluster.run_cli(&["balance", "pause", "--region", "us"]).assert_success();
     cluster.create_stream(STREAM, 1);
     publish_numbered_events(&cluster, 0);
     let nodes = cluster.nodes_of("us");

@@ -230,6 +230,8 @@ pub struct Group {
     /// For a group that starts at the earliest event, the first retained offsets when it was created or reset. Unlike
     /// `start_cursor`, these do not count as positions, so Kafka consumers still apply `auto.offset.reset`.
     pub first_retained: Option<Cursor>,
+    /// For a work queue, the generation of the stream's compaction horizon when the queue was created or reset.
+    pub start_compaction_generation: u64,
     pub generation: u64,
     pub members: BTreeMap<Arc<str>, Member>,
     /// Assignment state, indexed by partition.
@@ -269,6 +271,7 @@ impl Group {
             created_at,
             start_cursor,
             first_retained: None,
+            start_compaction_generation: 0,
             generation: 1,
             members,
             partition_ownership,

@@ -180,6 +180,7 @@ impl Group {
             created_ms: self.created_at.0,
             start: self.start_cursor.to_bytes().into(),
             first_retained: self.first_retained.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
+            start_compaction_generation: self.start_compaction_generation,
             generation: self.generation,
             members: self.members.iter().map(encode_member).collect(),
             owners: self.partition_ownership.iter().map(encode_owner).collect(),
@@ -229,6 +230,7 @@ impl Group {
         group.majority_lease = stored.majority_lease;
         group.filter = GroupFilter::from_stored(&stored.filter);
         group.home_term = stored.home_term;
+        group.start_compaction_generation = stored.start_compaction_generation;
         group.first_retained = Cursor::from_bytes(&stored.first_retained).ok();
         group.subscription =
             stored.subscription.as_ref().map(|subscription| OriginFilter::from_wire(&subscription.origins));

@@ -395,6 +395,8 @@ async fn group_and_queue_finish_after_their_pending_events_are_compacted() {
         settle(job.lease, v1::settlement::Outcome::Done(true)).await;
     }
     assert!((2..5).all(|offset| jobs.contains(&offset)), "{jobs:?}");
+    let counts = Box::pin(admin.get_group(STREAM, "queue")).await.unwrap().queue_counts.unwrap();
+    assert_eq!(counts.dropped + jobs.len() as u64, 7, "every event is finished or lost: {jobs:?}");
     let (mut member, mut offsets) = (join().await, Vec::new());
     while let Ok(event) = timeout(COMPACTION_TIME, Box::pin(member.next())).await {
         offsets.push(event.unwrap().unwrap().offset.0);

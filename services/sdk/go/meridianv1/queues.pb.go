@@ -45,7 +45,7 @@ const (
 	GetQueuedEventResponse_STATE_NO_EVENT GetQueuedEventResponse_State = 7
 	// The event is waiting for an open transaction to end: either its own or an earlier one in the same lane.
 	GetQueuedEventResponse_STATE_BEHIND_TRANSACTION GetQueuedEventResponse_State = 8
-	// Retention or a trim deleted the event before a worker processed it. See `reason`.
+	// Retention, a trim or log compaction deleted the event before a worker processed it. See `reason`.
 	GetQueuedEventResponse_STATE_LOST GetQueuedEventResponse_State = 9
 )
 
@@ -1487,8 +1487,8 @@ type QueueCounts struct {
 	Redriven uint64 `protobuf:"varint,5,opt,name=redriven,proto3" json:"redriven,omitempty"`
 	// Dead letters that cannot be redriven because their stream was deleted. The next `Redrive` clears this count.
 	Lost uint64 `protobuf:"varint,6,opt,name=lost,proto3" json:"lost,omitempty"`
-	// Events that retention or a trim deleted before a worker processed them, since the queue was created or reset. On a
-	// stream with transactions this is an upper bound, because it includes deleted markers and aborted events.
+	// Events that retention, a trim or log compaction deleted before a worker processed them, since the queue was created
+	// or reset. On a stream with transactions this is an upper bound, because it includes deleted markers and aborted events.
 	Dropped uint64 `protobuf:"varint,7,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// Events that are waiting for their own delivery time or, in a key-ordered queue, for that of an earlier event with the
 	// same key. They are not included in `delayed`, and do not count as lag.

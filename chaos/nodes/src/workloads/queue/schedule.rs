@@ -86,14 +86,8 @@ impl<'a, 'b> Schedule<'a, 'b> {
                 if !is_superseded && !position.is_before(&trims.requested) {
                     continue;
                 }
-                let is_accounted_for = match self.state_of(position).await {
-                    // The dead letter of a deleted job has no content.
-                    Some(State::Lost | State::Dead) => true,
-                    // The new region may not have read the job before it was removed.
-                    Some(State::Done | State::NoEvent) => is_superseded && self.queue.may_repeat_work(),
-                    _ => false,
-                };
-                if is_accounted_for {
+                // The dead letter of a deleted job has no content.
+                if matches!(self.state_of(position).await, Some(State::Lost | State::Dead)) {
                     let what = if is_superseded { "compacted job reported" } else { "trimmed job reported" };
                     writer.trace(what, format_args!("event {number} at {position}"));
                     self.queue.history.borrow_mut().handled.insert(number);

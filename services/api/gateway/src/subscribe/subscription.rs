@@ -34,6 +34,7 @@ use v1::subscribe_start::From;
 pub use self::delivery_order::DeliveryOrder;
 use self::filtered::FilterState;
 use self::hole_reports::HoleReports;
+pub use self::hole_reports::{GAP_REASON_REMOVED, may_be_compacted};
 use self::key_scan::KeyIndex;
 use self::merge::KeyOrderMergeState;
 use self::order::OrderState;
@@ -135,7 +136,7 @@ pub(crate) async fn open_subscription(
         DeliveryOrder::ByKey,
         CreditSource::GrantedByClient(Box::new(requests)),
         reset_handle,
-        false,
+        Reader::Client,
     )
     .await
 }
@@ -160,9 +161,21 @@ pub async fn open_auto_credit_subscription(
         order,
         CreditSource::Automatic(saturating_i64(credit_bytes)),
         reset_handle,
-        false,
+        Reader::Client,
     )
     .await
+}
+
+/// Opens the subscription of a work queue, which renews `start.credit_bytes` automatically. It reports the offsets that log
+/// compaction has removed as gaps, with the reason [`GAP_REASON_REMOVED`].
+pub async fn open_queue_subscription(
+    gateway: Gateway,
+    start: v1::SubscribeStart,
+    order: DeliveryOrder,
+) -> Result<SubscriptionOutput, ApiError> {
+    gateway.check_serves_reads()?;
+    let credits = CreditSource::Automatic(saturating_i64(start.credit_bytes));
+    spawn_subscription(gateway, start, order, credits, None, Reader::Queue).await
 }
 
 /// Opens the subscription that a search scans. Unlike other subscriptions to individual events, it reports skipped
@@ -175,7 +188,14 @@ pub async fn open_search_subscription(
     let credit_bytes = gateway.config().subscriber_buffer_bytes as u64;
     let start = v1::SubscribeStart { credit_bytes, ..start };
     let credits = CreditSource::Automatic(saturating_i64(credit_bytes));
-    spawn_subscription(gateway, start, DeliveryOrder::ByKey, credits, None, true).await
+    spawn_subscription(gateway, start, DeliveryOrder::ByKey, credits, None, Reader::Search).await
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    Client,
+    Search,
+    Queue,
 }
 
 async fn spawn_subscription(
@@ -184,7 +204,7 @@ async fn spawn_subscription(
     order: DeliveryOrder,
     credits: CreditSource,
     reset_handle: Option<CallResetHandle>,
-    is_search: bool,
+    reader: Reader,
 ) -> Result<SubscriptionOutput, ApiError> {
     let is_cursor_translated = translate_start(&gateway, &mut start).is_some();
     let format = DeliveryFormat::from_request(&start)?;
@@ -207,8 +227,11 @@ async fn spawn_subscription(
         has_explicit_stream_id: start.stream_id > 0,
         is_cursor_translated,
         reads_deleted_stream: start.deleted,
-        is_search,
-        hole_reports: HoleReports::new(&gateway, stream.id, &start),
+        is_search: reader == Reader::Search,
+        hole_reports: match reader {
+            Reader::Queue => HoleReports::Exact(Default::default()),
+            Reader::Client | Reader::Search => HoleReports::new(&gateway, stream.id, &start),
+        },
         awaits_restore: false,
         knows_of_restore: start.deleted || gateway.catalog().state().restores().source(stream.id).is_some(),
         partition_count_at_assignment: start.assigned_stream_partitions,

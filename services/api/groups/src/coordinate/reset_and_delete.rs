@@ -102,6 +102,9 @@ impl GroupRequestContext<'_> {
             let previous_cursor = queue_cursor.unwrap_or_else(|| group.resume_cursor(|_| true));
             group.reset_to(queue_start.clone());
             group.first_retained.clone_from(&self.first_retained);
+            if resets_queue {
+                group.start_compaction_generation = self.manager.compaction_generation(self.id.stream);
+            }
             let term = group.term;
             if let Some(queue_state) = &mut state.queue_state {
                 *queue_state = QueueState::new(queue_state.queue.reset_to(term, queue_start));

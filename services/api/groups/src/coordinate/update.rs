@@ -129,6 +129,7 @@ impl GroupRequestContext<'_> {
                 self.get_or_create_group(state, v1::GroupScope::Unspecified, Reason::InvalidArgument)?;
             if !existed {
                 group.start_cursor = group_start;
+                group.start_compaction_generation = self.manager.compaction_generation(self.id.stream);
             }
             let queue_settings = QueueSettings::from_message(&settings);
             let (term, group_start) = (group.term, group.start_cursor.clone());

@@ -120,6 +120,9 @@ impl QueueHandle {
             })?;
         self.wait_persisted(ticket).await?;
         let response = self.explain_if_before_queue_start(position, response);
+        let is_lost_if_compacted = response.state() == State::Waiting
+            && self.manager.is_compacted_hole_lost(&self.group_cell, position.lane, position.offset.plus(1));
+        let compacted_state = if is_lost_if_compacted { State::Lost } else { State::NoEvent };
         // An event that a transaction withholds from workers appears in the queue as waiting, and later as done. Check
         // whether a transaction is withholding this event.
         if matches!(response.state(), State::Waiting | State::Done)
@@ -127,7 +130,7 @@ impl QueueHandle {
             && response.reason.is_empty()
             && !is_scheduled
             && let Some(withheld) =
-                Box::pin(explain_if_withheld_by_transaction(&self.manager, position)).await
+                Box::pin(explain_if_withheld_by_transaction(&self.manager, position, compacted_state)).await
         {
             return Ok(withheld);
         }

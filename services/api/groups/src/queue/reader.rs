@@ -23,7 +23,7 @@ use super::handle::QueueHandle;
 use crate::runtime::coordinator::QueueState;
 use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_gateway::subscribe::response_decoder::decode_messages;
-use meridian_gateway::subscribe::subscription::{DeliveryOrder, open_auto_credit_subscription};
+use meridian_gateway::subscribe::subscription::{DeliveryOrder, GAP_REASON_REMOVED, open_queue_subscription};
 
 /// The queue's stream reader stops after this long without a worker request. This timeout exceeds the longest time that
 /// a worker may wait for an event.
@@ -161,8 +161,7 @@ impl QueueHandle {
         };
         let order = if is_ordered { DeliveryOrder::MirroredByKey } else { DeliveryOrder::ByLane };
         let (mut responses, mut final_status) =
-            open_auto_credit_subscription(self.manager.gateway().clone(), subscribe_start, order, None)
-                .await?;
+            open_queue_subscription(self.manager.gateway().clone(), subscribe_start, order).await?;
         let mut buffer_full_since = None;
         loop {
             let ((demand, is_ordered), _) = self.update(|queue_state, now| {
@@ -363,8 +362,20 @@ impl QueueHandle {
         honours_delivery_times: bool,
     ) -> Result<(), ApiError> {
         for response in &mut responses {
-            if let Some(ResponseKind::Events(events)) = &mut response.response {
-                events.events.iter_mut().for_each(copy_out_of_batch_buffer);
+            match &mut response.response {
+                Some(ResponseKind::Events(events)) => {
+                    events.events.iter_mut().for_each(copy_out_of_batch_buffer)
+                }
+                Some(ResponseKind::Gap(v1::Gap { lane: Some(lane), first, next, reason }))
+                    if reason == GAP_REASON_REMOVED =>
+                {
+                    let lane = Lane::try_from(&*lane)?;
+                    if !self.manager.is_compacted_hole_lost(&self.group_cell, lane, Offset(*next)) {
+                        // The queue skips the offsets before an empty gap.
+                        *first = *next;
+                    }
+                }
+                _ => {}
             }
         }
         let (mut excluded_count, mut needs_maintenance) = (0, false);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_coordination::stored::GroupId;
+use meridian_gateway::subscribe::subscription::may_be_compacted;
 use meridian_types::{Cursor, Lane, Offset, ShardId, StreamId};
 use meridian_wire::ApiError;
 
@@ -38,6 +39,17 @@ impl GroupManager {
             )
         };
         Ok(extents.iter().map(lane_start).collect())
+    }
+
+    pub(crate) fn compaction_generation(&self, stream: StreamId) -> u64 {
+        self.catalog().state().compaction_horizon(stream).map_or(0, |horizon| horizon.generation)
+    }
+
+    /// Whether a compacted hole that ends at `end` is a loss for the queue in `cell`. It is not if compaction has not run
+    /// since the queue was created or reset: its events were superseded before then.
+    pub(super) fn is_compacted_hole_lost(&self, cell: &GroupCell, lane: Lane, end: Offset) -> bool {
+        let start = cell.lock().and_then(|state| Some(state.group.as_ref()?.start_compaction_generation));
+        end > self.reads().compacted_before(lane) || start != Some(self.compaction_generation(lane.stream))
     }
 
     /// Returns the extents of all lanes of a stream, or none if it was deleted.
@@ -81,7 +93,9 @@ impl GroupManager {
             } else {
                 self.next_visible_offset(&extent, first_offset).await
             };
+            // Only the reader can tell a marker from a compacted event, which it must count as lost.
             if next_visible_offset > first_offset
+                && !Box::pin(may_be_compacted(self.gateway(), extent.lane, first_offset)).await
                 && let Some(mut state) = cell.lock()
                 && let Some(queue_state) = &mut state.queue_state
             {

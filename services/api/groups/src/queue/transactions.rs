@@ -9,28 +9,30 @@ use v1::get_queued_event_response::State;
 use crate::manager::GroupManager;
 use meridian_reads::lane_read::LaneBatch;
 
-/// Returns why a transaction withholds the event at `position` from workers. `None` if no transaction does, or if the
-/// lane cannot be read.
+/// Returns why a transaction or log compaction withholds the event at `position` from workers. `None` if neither does, or
+/// if the lane cannot be read. A compacted event is reported in `compacted_state`.
 pub(super) async fn explain_if_withheld_by_transaction(
     manager: &GroupManager,
     position: EventPosition,
+    compacted_state: State,
 ) -> Option<v1::GetQueuedEventResponse> {
     let EventPosition { lane, offset } = position;
-    if !manager.gateway().transactions_enabled() {
+    let may_be_compacted = offset < manager.reads().compacted_before(lane);
+    if !may_be_compacted && !manager.gateway().transactions_enabled() {
         return None;
     }
     let (batches, _, permit) = manager.read_batches(lane, offset).await.ok()?;
     let batch = batches.iter().find(|batch| (batch.previous_end()..batch.next_offset()).contains(&offset))?;
-    let hidden_reason = if batch.hole().contains(&offset) && offset < manager.reads().compacted_before(lane) {
-        Some("log compaction has removed this offset")
+    let (state, hidden_reason) = if may_be_compacted && batch.hole().contains(&offset) {
+        (compacted_state, Some("log compaction has removed this offset"))
     } else if offset < batch.base_offset {
-        Some("this offset is unused")
+        (State::NoEvent, Some("this offset is unused"))
     } else {
-        undeliverable_reason(batch)
+        (State::NoEvent, undeliverable_reason(batch))
     };
     drop((batches, permit));
     if let Some(reason) = hidden_reason {
-        let (event_state, reason) = (State::NoEvent.into(), reason.to_owned());
+        let (event_state, reason) = (state.into(), reason.to_owned());
         return Some(v1::GetQueuedEventResponse { state: event_state, reason, ..Default::default() });
     }
     let extents =

@@ -144,8 +144,8 @@ metrics! {
         queue_delayed_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are waiting for the delay of the queue or for a retry";
         queue_scheduled_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are waiting for their own delivery time";
         queue_dead_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that are in the dead-letter queue and have not been redriven";
-        queue_lost_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that can no longer be processed, because retention or a trim deleted the \
-         event, or because the dead-letter stream was deleted";
+        queue_lost_events: GaugeSet<StreamGroupLabel, u64>, "Work queue events that can no longer be processed, because retention, a trim or log \
+         compaction deleted the event, or because the dead-letter stream was deleted";
 
         link_backlog_known: Family<SourceLabel, Gauge>, "1 if the link's replication lag is known; if 0, the link's backlog metrics are absent";
         link_backlog_events: Family<SourceLabel, Gauge>, "Replication lag of a link in events; absent if unknown";

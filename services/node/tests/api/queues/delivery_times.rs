@@ -232,6 +232,46 @@ async fn compacted_job_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn jobs_that_are_compacted_before_they_are_read_are_lost() {
+    simulate!();
+    let cleanup_policy = v1::CleanupPolicy::Compact.into();
+    let settings =
+        v1::StreamSettings { cleanup_policy, max_compaction_lag_ms: Some(100), ..Default::default() };
+    let (mut nodes, clock, _) = start(&["us"], settings).await;
+    let node = &mut nodes[0];
+    put_queue(node, v1::QueueSettings::default()).await;
+    let events = [("a", "replaced", clock.in_hours(1)), ("b", "kept", 0), ("a", "replaced too", 0)];
+    // A job without a time comes first, so that nothing makes the queue read before it has a worker.
+    publish(node, &[("c", "first", 0)]).await;
+    publish(node, &events).await;
+    publish(node, &[("a", "latest", 0)]).await;
+    for offset in [1, 3] {
+        wait_until("the job is compacted", async || explain(node, offset).await.state() == State::Lost).await;
+    }
+    for value in ["first", "kept", "latest"] {
+        finish(node, value).await;
+    }
+    wait_for_counts(node, (0, 2, 0)).await;
+    restart(node).await;
+    assert_no_job(node).await;
+    assert_eq!(counts(node).await, (0, 2, 0));
+    assert_eq!(explain(node, 1).await.state(), State::Lost);
+
+    // A new queue has not lost the events that were superseded before it existed.
+    let (stream, group) = (Some(stream_ref("jobs")), "billing".to_owned());
+    let request = v1::DeleteGroupRequest { stream, group };
+    let groups = || v1::group_service_client::GroupServiceClient::new(node.channel.clone());
+    wait_until("the queue is deleted", async || groups().delete_group(request.clone()).await.is_ok()).await;
+    put_queue(node, v1::QueueSettings::default()).await;
+    restart(node).await;
+    for value in ["first", "kept", "latest"] {
+        finish(node, value).await;
+    }
+    wait_for_counts(node, (0, 0, 0)).await;
+    assert_eq!(explain(node, 1).await.state(), State::NoEvent);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exported_state_restores_waiting_jobs() {
     simulate!();
     let (nodes, clock, _) = start(&["us"], v1::StreamSettings::default()).await;

@@ -211,6 +211,7 @@ impl Subscription {
             )
             .await?;
         }
+        self.hole_reports.find_holes(&self.gateway, due_read.lane, &batches).await;
         let batch_selections = self.format.time_filter().select(batches);
         let selection_bytes = |selection: &BatchSelection| match selection {
             BatchSelection::Deliver(batch, _) => batch.batch.len(),
@@ -291,6 +292,11 @@ impl Subscription {
             let (batch, first) = match next {
                 BatchSelection::Deliver(batch, first) => (batch, first),
                 BatchSelection::Skipped { first_offset, next_offset } => {
+                    while let Some(hole) = self.hole_reports.take_hole_before(next_offset) {
+                        let gap =
+                            delivery_format::gap_response(lane, hole.start, hole.end, GAP_REASON_REMOVED);
+                        self.pack_response(out, gap).await?;
+                    }
                     if let Some(reason) =
                         self.hole_reports.gap_reason(&self.gateway, lane, first_offset, next_offset)
                     {

@@ -1,8 +1,10 @@
-//! Decides which holes the Rust clients of earlier releases receive as gaps.
+//! Decides which holes work queues and the Rust clients of earlier releases receive as gaps.
 //!
 //! The backup command of releases 0.2.0 and 0.3.0 cannot see the compaction horizon, but records gaps. A gap is therefore
 //! the only evidence that such a backup has missed a purged tombstone.
 
+use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 
 use meridian_reads::lane_read::LaneBatch;
@@ -14,6 +16,8 @@ use crate::gateway::Gateway;
 use crate::subscribe::delivery_format::{may_be_unchecked_backup, may_ignore_skipped};
 use crate::subscribe::purged_tombstones::PurgedTombstones;
 
+/// Identifies the gaps that stand for compacted holes in a work queue's subscription.
+pub const GAP_REASON_REMOVED: &str = "log compaction has removed these offsets";
 const GAP_REASON_COMPACTED: &str = "log compaction has removed these offsets, and no current value is missing. To skip them \
  silently, upgrade the client or set max_message_bytes";
 /// Backups store this text, and `meridian backup verify` recognises the part before the first comma.
@@ -22,6 +26,9 @@ const GAP_REASON_PURGED_BEFORE_BACKUP: &str = "log compaction may have purged un
 
 pub(super) enum HoleReports {
     Never,
+    /// Every compacted hole, but no marker, because a work queue counts the events that it has missed. Has the last
+    /// read's holes that are not reported yet.
+    Exact(VecDeque<Range<Offset>>),
     /// Every compacted hole, because no other response moves a reader that ignores `Skipped` past it.
     Compacted,
     /// In each lane, the first hole that may have had a tombstone of a value that the reader has.
@@ -65,6 +72,24 @@ impl HoleReports {
         });
     }
 
+    /// Prepares [`HoleReports::take_hole_before`] for the new batches of a read, each with its first unread offset.
+    pub async fn find_holes(&mut self, gateway: &Gateway, lane: Lane, batches: &[(LaneBatch, Offset)]) {
+        let Self::Exact(holes) = self else { return };
+        debug_assert!(holes.is_empty(), "every hole is among the skipped offsets of its read");
+        for (batch, first_unread) in batches {
+            let hole = *first_unread..batch.hole().end;
+            if !hole.is_empty() && Box::pin(may_be_compacted(gateway, lane, hole.start)).await {
+                holes.push_back(hole);
+            }
+        }
+    }
+
+    /// Removes and returns the next hole among the skipped offsets before `end`.
+    pub fn take_hole_before(&mut self, end: Offset) -> Option<Range<Offset>> {
+        let Self::Exact(holes) = self else { return None };
+        holes.pop_front_if(|hole| hole.start < end)
+    }
+
     /// Returns why the skipped offsets `[first, next)` are a gap for this reader, if they are.
     pub fn gap_reason(
         &mut self,
@@ -74,7 +99,7 @@ impl HoleReports {
         next: Offset,
     ) -> Option<&'static str> {
         match self {
-            Self::Never => None,
+            Self::Never | Self::Exact(_) => None,
             Self::Compacted => {
                 (first < gateway.reads().compacted_before(lane)).then_some(GAP_REASON_COMPACTED)
             }
@@ -85,6 +110,15 @@ impl HoleReports {
             }
         }
     }
+}
+
+/// Whether log compaction may have removed `offset` on a node that this one has read from. That node can know of a later
+/// horizon, so the answer is yes if this node cannot confirm that its catalog is current.
+pub async fn may_be_compacted(gateway: &Gateway, lane: Lane, offset: Offset) -> bool {
+    let is_before_horizon = || offset < gateway.reads().compacted_before(lane);
+    is_before_horizon()
+        || gateway.catalog().state().compaction_policy(lane.stream).is_some()
+            && (gateway.catalog().read_barrier_failing_on_outage().await.is_err() || is_before_horizon())
 }
 
 /// Returns the offset before which a read may lack tombstones, or 0 if no purge has followed `initial_purge_generation`.

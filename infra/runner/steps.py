@@ -123,6 +123,7 @@ PACKAGED_CLIENTS = ("python", "typescript", "java")
 QUICK_LINTS = [
     Step("rustfmt", "cargo fmt --all --check", ["*.rs", "rustfmt.toml"]),
     Step("links", "infra/links.py", ["*.md", "docs/*", "infra/links.py"]),
+    Step("guarantees", "infra/guarantees.py", ["docs/get-started/guarantees.md", "*.rs", "infra/guarantees.py"]),
     Step(
         "lint-scripts", "infra/lint-scripts.sh", ["*.sh", ".ci/run", "*.py", "*pyproject.toml", "infra/package/deb/*"]
     ),
@@ -150,6 +151,7 @@ SLOW_LINTS = [
 ]
 QUICK_TESTS = [
     Step("runner-tests", "python3 -B -m unittest discover -s infra/runner -t .", ["infra/runner/*", "CONTRIBUTING.md"]),
+    Step("guarantees-tests", "env -C infra python3 -B -m unittest test_guarantees", ["infra/*guarantees.py"]),
     Step(
         "conformance-driver-tests",
         "env -C services/sdk/conformance python3 -B -m unittest driver.test_invariants",

@@ -68,6 +68,11 @@ class PlansTest(unittest.TestCase):
         self.assertEqual(names(plans.check_plan(["README.md"], [])), ["links"])
         self.assertEqual(plans.check_plan([], []), [])
 
+    def test_the_guarantees_are_checked_when_the_page_or_a_test_changes(self):
+        checks = [plans.check_plan([file], []) for file in ("docs/get-started/guarantees.md", "chaos/tests/a.rs")]
+        for plan in (plans.lint_plan(), plans.test_plan(["sdk"]), *checks):
+            self.assertIn("guarantees", names(plan))
+
     def test_the_benchmarks_are_linted_but_not_built(self):
         plan = names(plans.check_plan(["benches/src/main.rs"], ["meridian-benches"]))
         self.assertIn("clippy", plan)

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 
 use super::key_scan::KeyIndex;
-use super::{CATALOG_POLL_INTERVAL, CloseReason, Subscription, saturating_i64};
+use super::{CATALOG_POLL_INTERVAL, CloseReason, GAP_REASON_REMOVED, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::QuotaLimitKind;
 use crate::quotas::accounting::charge_for_read;
 use crate::subscribe::delivery_format::{self, BatchSplitter, RESPONSE_OVERHEAD_BYTES};

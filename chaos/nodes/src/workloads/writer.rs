@@ -92,8 +92,6 @@ pub struct Writer<'a> {
     contents: Cell<&'static [Content]>,
     /// If this is not 0, half of the events have a delivery time, up to this far ahead. A few are in the past.
     pub max_delay_ms: Cell<u64>,
-    /// Whether each event's number is appended to its key.
-    pub has_unique_keys: Cell<bool>,
     /// Whether the workload sends events again after their idempotency keys have expired.
     pub may_store_twice: Cell<bool>,
     sent: RefCell<Vec<SentEvent>>,
@@ -158,7 +156,6 @@ impl<'a> Writer<'a> {
             value_prefix: format!("{:08x}:", rand::random::<u32>()),
             contents: Cell::new(&[Content::Plain]),
             max_delay_ms: Cell::default(),
-            has_unique_keys: Cell::default(),
             may_store_twice: Cell::default(),
             sent: RefCell::default(),
             violations: RefCell::default(),
@@ -229,7 +226,6 @@ impl<'a> Writer<'a> {
         key: String,
         partition: Option<Partition>,
     ) -> Option<Ack> {
-        let key = if self.has_unique_keys.get() { format!("{key}-{}", self.sent().len()) } else { key };
         let content = match self.contents.get() {
             [only] => *only,
             contents => contents[rand::random_range(0..contents.len())],

@@ -1,8 +1,6 @@
 //! Jobs with delivery times. Besides the writer's short delays, some jobs are due long after the run, and so must block
 //! no others. A waiting job that is deleted must be reported as lost.
 
-use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::Duration;
 
@@ -34,8 +32,6 @@ pub struct Schedule<'a, 'b> {
     queue: &'a Deployment<'b>,
     is_compacted: bool,
     is_ordered: bool,
-    /// The jobs that the queue showed as waiting, before another event of their key was published.
-    superseded: RefCell<BTreeSet<usize>>,
 }
 
 /// Call this when a worker has just received the job. A coordinator's clock may have been ahead by `clock_lead_ms`.
@@ -61,14 +57,17 @@ fn new_job(key: String, delay_ms: Option<u64>) -> SentEvent {
     }
 }
 
+/// A delayed publish can be stored after a later one, so any other event of the key may supersede the job.
+fn shares_key(sent: &[SentEvent], number: usize) -> bool {
+    sent.iter().filter(|job| job.key == sent[number].key).count() > 1
+}
+
 impl<'a, 'b> Schedule<'a, 'b> {
     /// Also gives the writer's jobs delivery times.
     pub fn new(queue: &'a Deployment<'b>, is_ordered: bool) -> Self {
         let is_compacted = queue.writer.context.cluster.plan.deletion() == Some(Deletion::Compaction);
         queue.writer.max_delay_ms.set(MAX_DELAY_MS);
-        // A queue cannot report a job that log compaction has removed before the queue read it.
-        queue.writer.has_unique_keys.set(is_compacted);
-        Self { queue, is_compacted, is_ordered, superseded: RefCell::default() }
+        Self { queue, is_compacted, is_ordered }
     }
 
     /// Publishes and deletes jobs during the faults. Afterwards, marks the lost ones as handled, until it is cancelled.
@@ -82,7 +81,7 @@ impl<'a, 'b> Schedule<'a, 'b> {
             sleep(REPORT_INTERVAL).await;
             let unhandled = self.queue.history.borrow().unhandled_events(&writer.sent());
             for (number, position) in unhandled {
-                let is_superseded = self.superseded.borrow().contains(&number);
+                let is_superseded = self.is_compacted && shares_key(&writer.sent(), number);
                 if !is_superseded && !position.is_before(&trims.requested) {
                     continue;
                 }
@@ -158,7 +157,6 @@ impl<'a, 'b> Schedule<'a, 'b> {
             if let Some((number, position)) = job
                 && self.state_of(position).await == Some(State::Delayed)
             {
-                self.superseded.borrow_mut().insert(number);
                 writer.trace("waiting job superseded", format_args!("event {number} at {position}"));
                 self.publish(region, key, None).await;
             }

@@ -7,6 +7,8 @@
 //! - `any-order`: the lines may appear in any order.
 //! - `retry`: the command only reads state that settles in the background, so it is repeated until it matches.
 //! - `exit-1`, `exit-3`: the command must exit with that code instead of 0.
+//!
+//! A command that ends in `&` runs in the background. Unless it is a server, it must exit with 0 by the next `wait`.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -165,6 +167,8 @@ impl Drop for Process {
 /// Simulates the shell of someone following the tutorial: a working directory, exported variables and running servers.
 struct Shell {
     servers: Vec<Process>,
+    /// Background commands that no `wait` has checked yet.
+    jobs: Vec<(String, Process)>,
     export_commands: Vec<String>,
     /// Maps each example PID in the tutorial to the PID of the real node.
     real_pid_by_example: HashMap<String, String>,
@@ -177,6 +181,7 @@ impl Shell {
         let directory = tempfile::tempdir().unwrap();
         Self {
             servers: Vec::new(),
+            jobs: Vec::new(),
             export_commands: Vec::new(),
             real_pid_by_example: HashMap::new(),
             spawn_count: 0,
@@ -209,6 +214,11 @@ impl Shell {
             self.export_commands.push(step.command.to_owned());
         } else if step.command.starts_with("meridian dev") || step.command.starts_with("meridian serve") {
             self.start_server(step);
+        } else if let Some(command) = step.command.strip_suffix(" &") {
+            let job = self.spawn(&format!("exec {command}"));
+            self.jobs.push((command.to_owned(), job));
+        } else if step.command == "wait" {
+            self.wait_for_jobs();
         } else if let Some(pid) = step.command.strip_prefix("kill -9 ") {
             let pid = self
                 .real_pid_by_example
@@ -218,6 +228,15 @@ impl Shell {
             self.run_to_completion(step, &command);
         } else {
             self.run_to_completion(step, step.command);
+        }
+    }
+
+    fn wait_for_jobs(&mut self) {
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        for (command, mut job) in self.jobs.drain(..) {
+            let exit_code = job.wait_exited_or_ready(&command, deadline, |_| false);
+            let (stdout, stderr) = job.output();
+            assert_eq!(exit_code, Some(0), "$ {command} &\n{stdout}{stderr}");
         }
     }
 
@@ -265,14 +284,19 @@ fn describe_mismatch(step: &TutorialStep<'_>, stdout: &str, stderr: &str) -> Str
     )
 }
 
+fn read_page(path: &str) -> String {
+    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).unwrap()
+}
+
 fn run_page_commands(path: &str) {
-    let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).unwrap();
+    let page = read_page(path);
     let steps = parse_steps(&page);
     assert!(!steps.is_empty(), "{path} has no console block");
     let mut shell = Shell::new();
     for step in &steps {
         shell.run(step);
     }
+    assert!(shell.jobs.is_empty(), "{path} does not `wait` for a background command");
 }
 
 #[test]
@@ -283,6 +307,18 @@ fn the_tutorial_works_as_written() {
 #[test]
 fn the_readme_example_works_as_written() {
     run_page_commands("README.md");
+}
+
+#[test]
+fn the_pages_for_new_users_have_no_internal_terms() {
+    for path in ["README.md", "docs/get-started/install.md", "docs/get-started/tutorial.md"] {
+        // Code blocks are exempt, because they can contain the shell command `cut`.
+        let page = read_page(path).to_lowercase();
+        for word in page.split("```").step_by(2).flat_map(|prose| prose.split(|c: char| !c.is_alphabetic())) {
+            let is_internal = ["lane", "incarnation", "cut", "epoch"].contains(&word.trim_end_matches('s'));
+            assert!(!is_internal, "{path} uses the internal term {word:?}");
+        }
+    }
 }
 
 #[test]

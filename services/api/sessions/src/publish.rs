@@ -111,9 +111,14 @@ impl ProtocolSession {
         };
         let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack, queued_batch.shard()));
         let origin = result.as_ref().ok().map(|ack| ack.lane.origin);
-        let publish_result = gateway.finish_acknowledged_publish(&queued_batch, result).await?;
-        let first_batch_ack =
-            publish_result.first.ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
+        let publish_result = gateway.finish_acknowledged_publish(&queued_batch, result).await;
+        if require_regions && publish_result.is_err() {
+            // A batch with a frame is stored, so the error is the stream's response to missing regions.
+            under_replicated_frames.lock().extend(frame.map(|frame| (frame.shard, frame)));
+        }
+        let first_batch_ack = publish_result?
+            .first
+            .ok_or_else(|| ApiError::new(Reason::Internal, "the batch has no offset"))?;
         if require_regions && first_batch_ack.missing_regions > 0 {
             under_replicated_frames.lock().extend(frame.map(|frame| (frame.shard, frame)));
             let storage_outcome =

@@ -193,6 +193,40 @@ impl fmt::Display for SkipStalledAfter {
     }
 }
 
+/// The result of a publish that too few regions have stored by its deadline. Either way, the events stay stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OnRegionsTimeout {
+    /// Success, with the number of missing regions. This is the default.
+    Acknowledge,
+    /// A retriable error.
+    Fail,
+}
+
+impl Setting for OnRegionsTimeout {
+    const LABEL: &'static str = "meridian.on-regions-timeout";
+}
+
+impl FromStr for OnRegionsTimeout {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "acknowledge" => Ok(Self::Acknowledge),
+            "fail" => Ok(Self::Fail),
+            _ => Err("expected fail or acknowledge"),
+        }
+    }
+}
+
+impl fmt::Display for OnRegionsTimeout {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Acknowledge => "acknowledge",
+            Self::Fail => "fail",
+        })
+    }
+}
+
 /// How long a stream remembers an idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdempotencyWindow(pub Duration);
@@ -253,6 +287,7 @@ mod tests {
         let compact_and_delete = CleanupPolicy { compact: true, delete: true };
         assert_eq!(labels_for(compact_and_delete), single_label("kafka.cleanup.policy", "compact,delete"));
         assert_eq!(labels_for(LogCompaction(false)), single_label("meridian.log-compaction", "off"));
+        assert_eq!(labels_for(OnRegionsTimeout::Fail), single_label("meridian.on-regions-timeout", "fail"));
         assert_eq!(labels_for(DeleteRetention(5)), single_label("kafka.delete.retention.ms", "5"));
         assert_eq!(labels_for(MinCompactionLag(5)), single_label("kafka.min.compaction.lag.ms", "5"));
         assert_eq!(labels_for(MaxCompactionLag(5)), single_label("kafka.max.compaction.lag.ms", "5"));

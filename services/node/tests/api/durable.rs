@@ -125,6 +125,49 @@ async fn stream_min_regions_overrides_publisher() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_can_fail_publishes_that_lack_regions() {
+    let mut nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
+    let create_request = |on_timeout: &str| v1::CreateStreamRequest {
+        stream: Some(stream_ref("a")),
+        settings: Some(v1::StreamSettings {
+            partitions: 1,
+            labels: [("meridian.on-regions-timeout".to_owned(), on_timeout.to_owned())].into(),
+            ..v1::StreamSettings::default()
+        }),
+        timeout_ms: 0,
+    };
+    let error = api_error(us.streams().create_stream(create_request("error")).await.unwrap_err());
+    assert!(error.message.contains("expected fail or acknowledge"), "{error}");
+    us.streams().create_stream(create_request("fail")).await.unwrap();
+    let producer = us.init_producer().await;
+    let batch = |deadline_ms| v1::PublishBatchesRequest {
+        durability: two_region_durability(),
+        deadline_ms,
+        ..batch_request("a", 0, batch_of(&["y"], Some((producer, 0, 0))))
+    };
+    us.publish(two_region_publish_request("a", LONG_DEADLINE_MS)).await.unwrap();
+
+    eu.request_stop();
+    eu.wait_stopped().await;
+    let errors = [
+        us.publish_batch(batch(SHORT_DEADLINE_MS)).await.unwrap_err(),
+        us.publish(two_region_publish_request("a", SHORT_DEADLINE_MS)).await.unwrap_err(),
+    ];
+    for error in errors {
+        assert!(error.reason == DeadlineExceeded && error.message.contains("too few regions"), "{error}");
+    }
+
+    eu.restart().await;
+    let retry = us.publish_batch(batch(LONG_DEADLINE_MS)).await.unwrap();
+    let position = retry.first.unwrap();
+    assert_eq!(
+        (retry.duplicate, position.offset, stored_and_missing_regions(&position)),
+        (true, 1, (vec!["us", "eu"], 0))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn region_is_no_copy_of_the_events_that_it_skipped() {
     let us = TestNode::start().await;
     us.create_stream("a", 1).await;

@@ -9,7 +9,8 @@ use meridian_metadata::catalog::{
 use meridian_types::home::StreamHome;
 use meridian_types::limits::{BATCH_BYTES, event_bytes, message_bytes};
 use meridian_types::settings::{
-    CleanupPolicy, CompactionPolicy, LogCompaction, Setting as _, SkipStalledAfter, TieringPolicy,
+    CleanupPolicy, CompactionPolicy, LogCompaction, OnRegionsTimeout, Setting as _, SkipStalledAfter,
+    TieringPolicy,
 };
 use meridian_types::{RegionId, StreamId, TenantId, counted, format_bytes, format_exact_duration};
 use meridian_wire::v1::consequence::Kind;
@@ -251,6 +252,12 @@ fn compare_settings(old: &StreamSettings, new: &StreamSettings, stream: &Object,
         let regions = counted(min_regions, "region");
         let effect =
             format!("acknowledge events that are stored in {regions} instead of {}", old.min_regions);
+        report.add(Kind::GuaranteeWeakened, stream, effect);
+    }
+    let fails_on_timeout =
+        |settings: &StreamSettings| OnRegionsTimeout::get(&settings.labels) == Some(OnRegionsTimeout::Fail);
+    if fails_on_timeout(old) && !fails_on_timeout(new) {
+        let effect = "acknowledge events when the wait for other regions times out";
         report.add(Kind::GuaranteeWeakened, stream, effect);
     }
     if old.deletion_protection && !new.deletion_protection {

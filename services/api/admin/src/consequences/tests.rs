@@ -150,6 +150,10 @@ fn stream_updates() {
         labels: [("kafka.max.message.bytes".to_owned(), bytes.to_string())].into(),
         ..plain()
     };
+    let strict = StreamSettings {
+        labels: [("meridian.on-regions-timeout".to_owned(), "fail".to_owned())].into(),
+        ..plain()
+    };
     let copies = |min_regions| StreamSettings { min_regions, ..plain() };
     let everywhere = || stored_in(&["us", "eu", "uk"]);
     for (old, new, expected) in [
@@ -163,6 +167,7 @@ fn stream_updates() {
         (archived, days(1), Some((DataErased, "older than 1d in eu"))),
         (plain(), StreamSettings { retention_bytes: Some(1024), ..plain() }, Some((DataErased, "1.0 KiB"))),
         (plain(), StreamSettings { partitions: 3, ..plain() }, Some((Irreversible, "from 2 to 3"))),
+        (strict, plain(), Some((GuaranteeWeakened, "other regions times out"))),
         (copies(2), copies(0), Some((GuaranteeWeakened, "1 region instead of 2"))),
         (
             StreamSettings { deletion_protection: true, ..plain() },

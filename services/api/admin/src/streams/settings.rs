@@ -6,8 +6,8 @@ use meridian_metadata::catalog::{Catalog, ShardPooling, StreamSettings};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::settings::{
     CleanupPolicy, DeleteRetention, IdempotencyWindow, Labels, LocalRetention, LocalRetentionBytes,
-    LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCompactionLag, Setting, SkipStalledAfter,
-    TieringPolicy,
+    LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCompactionLag, OnRegionsTimeout, Setting,
+    SkipStalledAfter, TieringPolicy,
 };
 use meridian_types::{RegionName, format_bytes, format_exact_duration, listed};
 use meridian_wire::{ApiError, Reason, v1};
@@ -80,6 +80,7 @@ fn validate_settings(
     store_settings_as_labels(&mut settings)?;
     MaxMessageBytes::validate(&settings.labels).map_err(invalid_argument)?;
     SkipStalledAfter::validate(&settings.labels).map_err(invalid_argument)?;
+    OnRegionsTimeout::validate(&settings.labels).map_err(invalid_argument)?;
     LogCompaction::validate(&settings.labels).map_err(invalid_argument)?;
     IdempotencyWindow::validate(&settings.labels).map_err(invalid_argument)?;
     ShardPooling::validate(&settings.labels).map_err(invalid_argument)?;

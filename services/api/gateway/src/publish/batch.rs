@@ -637,7 +637,7 @@ impl Gateway {
     /// Builds the response from a shard's reply, after waiting for the required number of regions.
     ///
     /// # Errors
-    /// The shard rejected the batch.
+    /// The shard rejected the batch, or too few regions stored it and the stream treats that as an error.
     pub async fn finish_acknowledged_publish(
         &self,
         queued: &QueuedBatch,
@@ -668,7 +668,7 @@ impl Gateway {
             self.wait_for_regions(frame, min_regions, deadline).await;
             self.set_durable_regions(first_position, frame, min_regions);
         }
-        Ok(published)
+        self.check_missing_regions(sent.stream, published)
     }
 
     /// Waits for the shard's reply to a batch. In a failover domain, also waits until that reply is confirmed.

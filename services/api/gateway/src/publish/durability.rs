@@ -1,12 +1,13 @@
 //! Determines how many regions must store an event before it is acknowledged, and waits for them.
 //!
 //! A stored event is never rolled back. After the deadline, the response reports how many regions are missing,
-//! except in a failover domain, where the request fails.
+//! except in a failover domain or with [`OnRegionsTimeout::Fail`], where the request fails.
 
 use meridian_metadata::catalog::{ShardSetMembership, StreamRow};
 use meridian_mirror::{DurabilityWaiter, HistoryLimit};
 use meridian_shard::PublishAck;
-use meridian_types::{Hlc, Lane, Offset, RegionId, Seq, ShardId, TenantId};
+use meridian_types::settings::{OnRegionsTimeout, Setting as _};
+use meridian_types::{Hlc, Lane, Offset, RegionId, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -213,6 +214,25 @@ impl Gateway {
         }
         let stored_region_count = u32::try_from(position.regions.len()).unwrap_or(u32::MAX);
         position.missing_regions = min_regions.saturating_sub(stored_region_count);
+    }
+
+    /// Applies the stream's [`OnRegionsTimeout`] to a stored batch whose wait for other regions is over.
+    ///
+    /// # Errors
+    /// DEADLINE_EXCEEDED, which clients retry with the same sequence number.
+    pub(crate) fn check_missing_regions(
+        &self,
+        stream: StreamId,
+        published: v1::PublishedBatch,
+    ) -> Result<v1::PublishedBatch, ApiError> {
+        if published.first.as_ref().is_none_or(|first| first.missing_regions == 0) {
+            return Ok(published);
+        }
+        let catalog = self.catalog().state();
+        match catalog.stream(stream).and_then(|row| OnRegionsTimeout::get(&row.settings.labels)) {
+            Some(OnRegionsTimeout::Fail) => Err(Unconfirmed::TimedOut.into()),
+            Some(OnRegionsTimeout::Acknowledge) | None => Ok(published),
+        }
     }
 
     /// Implements AwaitDurable: waits until an event is stored in the requested number of regions.

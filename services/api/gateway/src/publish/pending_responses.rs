@@ -48,6 +48,7 @@ pub(crate) struct PendingResponse {
 }
 
 struct StoredBatch {
+    stream: StreamId,
     published_batch: v1::PublishedBatch,
     frame: FramePosition,
     min_regions: u32,
@@ -109,11 +110,12 @@ impl PendingResponse {
 
     /// Sends the acknowledgement for a stored batch, listing the regions that have stored the batch so far.
     fn acknowledge_stored_batch(self, stored: StoredBatch) {
-        let StoredBatch { mut published_batch, frame, min_regions } = stored;
+        let StoredBatch { stream, mut published_batch, frame, min_regions } = stored;
         if let Some(first) = &mut published_batch.first {
             self.gateway.set_durable_regions(first, frame, min_regions);
         }
-        self.send(Ok(published_batch));
+        let result = self.gateway.check_missing_regions(stream, published_batch);
+        self.send(result);
     }
 }
 
@@ -190,7 +192,9 @@ impl BatchReplyCallback {
         let frame = gateway.frame_position(&ack, self.sent_batch.shard);
         match gateway.build_publish_response(Ok(ack), &self.sent_batch) {
             Ok(published_batch) => {
-                pending.stored_batch = Some(Box::new(StoredBatch { published_batch, frame, min_regions }))
+                let stored =
+                    StoredBatch { stream: self.sent_batch.stream, published_batch, frame, min_regions };
+                pending.stored_batch = Some(Box::new(stored));
             }
             Err(_) => return,
         }

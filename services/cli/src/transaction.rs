@@ -216,7 +216,7 @@ async fn skip_transactions(args: SkipTransactionsArgs) -> CommandOutcome {
         eprint!("{}", render_table(&dry_run_rows).as_str());
         prompt::confirm("skip these transactions? If they were committed, readers will miss their events.")?;
     } else if !args.yes {
-        prompt::abort_if_stdin_says_no()?;
+        prompt::confirm_script()?;
     }
     let mut skipped_rows = send_skip(false).await?;
     for row in &mut skipped_rows {

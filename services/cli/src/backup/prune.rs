@@ -51,7 +51,7 @@ pub async fn run(args: Args) -> CommandOutcome {
     if should_prompt {
         prompt::confirm("Permanently delete the data listed above?")?;
     } else if should_remove && !args.yes {
-        prompt::abort_if_stdin_says_no()?;
+        prompt::confirm_script()?;
     }
     if should_remove {
         meridian_backup::execute_prune(&plan).await.map_err(backup_error_to_failure)?;

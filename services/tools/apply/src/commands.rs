@@ -78,10 +78,12 @@ fn warn_and_confirm(args: &ApplyArgs, plan: &ApplyPlan) -> Result<(), CommandFai
         eprintln!("these changes cannot be undone:\n  {}", destructive.join("\n  "));
     }
     let refuse = |fault: &str| CommandFailure::bad_input(format!("{fault}\n{NOTHING_CHANGED_MESSAGE}"));
-    if args.yes || (destructive.is_empty() && (warnings.is_empty() || !prompt::is_interactive())) {
+    if args.yes || (destructive.is_empty() && warnings.is_empty()) {
         Ok(())
     } else if prompt::is_interactive() {
         prompt::confirm("apply the changes?")
+    } else if destructive.is_empty() {
+        prompt::abort_if_yes_is_required()
     } else if !plan.omissions.is_empty() {
         Err(refuse(
             "lifting a restriction needs confirmation; list the regions in spec.regions, or pass --yes",
@@ -89,7 +91,7 @@ fn warn_and_confirm(args: &ApplyArgs, plan: &ApplyPlan) -> Result<(), CommandFai
     } else if stderr().is_terminal() && args.diff_args.filename.contains(&PathBuf::from("-")) {
         Err(refuse("cannot ask for confirmation, because the resources come from standard input; pass --yes"))
     } else {
-        prompt::abort_if_stdin_says_no()
+        prompt::confirm_script()
     }
 }
 

@@ -150,10 +150,9 @@ impl<const HAS_JSON_RESULT: bool> ChangeArgs<HAS_JSON_RESULT> {
             eprintln!("meridian: warning: {}", human::escape_control_chars(&consequence.message));
         }
         match confirm {
-            Confirm::IfHarmful if self.may_prompt() && !consequences.is_empty() => {
-                prompt::confirm("Continue?")?
-            }
-            Confirm::IfHarmful => {}
+            Confirm::IfHarmful if self.yes || self.dry_run || consequences.is_empty() => {}
+            Confirm::IfHarmful if prompt::is_interactive() => prompt::confirm("Continue?")?,
+            Confirm::IfHarmful => prompt::abort_if_yes_is_required()?,
             Confirm::UnlessHarmless(_) if is_checked && consequences.is_empty() => {}
             Confirm::UnlessHarmless(question) | Confirm::Always(question) => {
                 prompt::confirm_unless_assume_yes(self.yes || self.dry_run, &question)?;

@@ -16,6 +16,9 @@ use crate::human;
 /// immediately.
 const PIPED_INPUT_TIMEOUT_MS: u16 = 500;
 
+/// If this environment variable is not empty, a script must pass `--yes` wherever a user would be prompted.
+const REQUIRE_YES_ENV_VAR: &str = "MERIDIAN_REQUIRE_YES";
+
 /// Returns whether a user is at the terminal. Scripts are not prompted.
 pub fn is_interactive() -> bool {
     stdin().is_terminal() && stderr().is_terminal()
@@ -38,17 +41,29 @@ pub fn confirm(question: &str) -> Result<(), CommandFailure> {
     }
 }
 
-/// Unless `assume_yes` is set, prompts a user at the terminal, or checks that a script has not piped in "no".
+/// Unless `assume_yes` is set, prompts a user at the terminal, or checks that a script may proceed.
 pub fn confirm_unless_assume_yes(assume_yes: bool, question: &str) -> Result<(), CommandFailure> {
     match assume_yes {
         true => Ok(()),
         false if is_interactive() => confirm(&human::escape_control_chars(question)),
-        false => abort_if_stdin_says_no(),
+        false => confirm_script(),
     }
 }
 
-/// Fails if "no" was piped to a non-interactive command.
-pub fn abort_if_stdin_says_no() -> Result<(), CommandFailure> {
+/// Fails if the environment requires `--yes`. Call this in place of a prompt, if that option is absent.
+pub fn abort_if_yes_is_required() -> Result<(), CommandFailure> {
+    if std::env::var_os(REQUIRE_YES_ENV_VAR).is_none_or(|value| value.is_empty()) {
+        return Ok(());
+    }
+    Err(CommandFailure::bad_input(format!(
+        "this change needs confirmation, because {REQUIRE_YES_ENV_VAR} is set; nothing was changed. Pass --yes to \
+         make the change"
+    )))
+}
+
+/// Like [`abort_if_yes_is_required`], but also fails if "no" was piped to the command.
+pub fn confirm_script() -> Result<(), CommandFailure> {
+    abort_if_yes_is_required()?;
     match peek_stdin() {
         Ok(answer) if is_negative_answer(&answer) => Err(CommandFailure::bad_input(
             "cancelled because standard input contains the answer \"no\"; nothing was changed. Use --yes \

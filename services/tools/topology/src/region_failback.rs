@@ -61,7 +61,7 @@ pub async fn run(args: Args) -> CommandOutcome {
                 prompt::confirm(&format!("Fail back to region {region}?"))?;
             }
         } else {
-            prompt::abort_if_stdin_says_no()?;
+            prompt::confirm_script()?;
         }
     }
     let reports = Box::pin(fail_back(&admin, region, args.dry_run)).await?;

@@ -112,7 +112,7 @@ pub async fn run(args: Args) -> CommandOutcome {
                 prompt::confirm(&format!("Fail over region {} to {}?", args.from, args.to))?;
             }
         } else {
-            prompt::abort_if_stdin_says_no()?;
+            prompt::confirm_script()?;
         }
     }
     let report = Box::pin(fail_over(&admin, &args, args.dry_run)).await?;

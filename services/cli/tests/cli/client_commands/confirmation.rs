@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::process::{Command, Stdio};
 
 use super::support::FakeServer;
-use super::{RunningCommand, exit_code, meridian_command, run_against, stdout_json};
+use super::{RunningCommand, exit_code, meridian_command, run_against, stderr, stdout_json};
 
 #[test]
 fn skips_prompt_without_terminal_but_honours_piped_no() {
@@ -47,4 +47,20 @@ fn skips_prompt_without_terminal_but_honours_piped_no() {
     let remaining_streams: Vec<&str> =
         streams.as_array().unwrap().iter().map(|row| row["name"].as_str().unwrap()).collect();
     assert_eq!(remaining_streams, ["s"]);
+}
+
+#[test]
+fn environment_can_require_yes_from_scripts() {
+    let server = FakeServer::start(22, 1);
+    let endpoint = server.endpoint();
+    let run = |args: &[&str]| {
+        let mut command = meridian_command(&[args, &["--endpoint", endpoint.as_str()]].concat());
+        command.env("MERIDIAN_REQUIRE_YES", "1").output().unwrap()
+    };
+    assert_eq!(exit_code(&run(&["stream", "create", "t"])), 0, "a harmless change needs no confirmation");
+    let refusal = run(&["stream", "delete", "t"]);
+    assert!(stderr(&refusal).contains("Pass --yes"), "{}", stderr(&refusal));
+    assert_eq!((exit_code(&refusal), server.bus.snapshot("t").is_ok()), (2, true));
+    let deletion = run(&["stream", "delete", "t", "--yes"]);
+    assert_eq!((exit_code(&deletion), server.bus.snapshot("t").is_ok()), (0, false));
 }

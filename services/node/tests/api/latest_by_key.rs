@@ -1,6 +1,7 @@
 //! Tests of latest-by-key reads, which return the latest event of each key and then follow new events.
 
 use std::collections::BTreeMap;
+use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use meridian_wire::v1::subscribe_start::{Format, From};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::Streaming;
 
+use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
 use crate::support::*;
 
 /// A key and its value. A `None` value is a tombstone.
@@ -189,4 +191,54 @@ async fn reports_gap_when_trim_may_drop_tombstone() {
         LatestByKeyReader::open(us, "a", None, Format::Events).await.read_until_caught_up().await.0,
         [surviving_entry]
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_gap_when_region_missed_the_first_events() {
+    const MISSED_VALUE: &str = "missed-in-eu";
+    let mut nodes = TestNode::start_regions(&["us", "eu"], |config| {
+        enable_fast_retention(config);
+        config.storage.held_for_regions = ByteSize(0);
+    })
+    .await;
+    let (mut eu, mut us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
+    // Region `us` retains only the last event, and `eu` should retain all.
+    let large_retention = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
+    let settings = Some(v1::StreamSettings {
+        partitions: 1,
+        retention_bytes: Some(1),
+        region_retention: [("eu".to_owned(), large_retention)].into(),
+        ..v1::StreamSettings::default()
+    });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
+    us.streams().create_stream(request).await.unwrap();
+    eu.request_stop();
+    eu.wait_stopped().await;
+    publish(&us, &[key_value("1", Some(MISSED_VALUE))]).await;
+    publish(&us, &[key_value("2", Some("kept"))]).await;
+    wait_for_offset_range(&us, "a", 1, 2).await;
+    // Mirrors can read an expired event until it has left the volume's files and the node's memory.
+    let dir = us.config.file.parent().unwrap().to_owned();
+    wait_until("us has removed the event from its disk", async || {
+        let args = ["-rqsF", "--include=*.rounds", MISSED_VALUE];
+        Command::new("grep").args(args).arg(&dir).status().unwrap().code() == Some(1)
+    })
+    .await;
+    us.request_stop();
+    us.wait_stopped().await;
+    us.restart().await;
+    eu.restart().await;
+    wait_until("eu has the last event", async || {
+        let request = v1::ListLanesRequest { stream: Some(stream_ref("a")), this_node_only: false };
+        let response = eu.cluster().list_lanes(request).await;
+        response.is_ok_and(|response| response.into_inner().lanes.iter().any(|lane| lane.end == 2))
+    })
+    .await;
+
+    // The gap is recorded shortly after the mirror has passed it.
+    wait_until("a reader in eu gets the gap", async || {
+        let mut reader = LatestByKeyReader::open(&eu, "a", None, Format::Events).await;
+        matches!(reader.next().await, Ok(Response::Gap(gap)) if (gap.first, gap.next) == (0, 1))
+    })
+    .await;
 }

@@ -514,7 +514,8 @@ impl Subscription {
             extents
                 .retain(|extent| unevenly_dropped.as_ref().is_ok_and(|lanes| !lanes.contains(&extent.lane)));
         }
-        let missing_history = self.find_missing_history(None).await;
+        // A latest-by-key reader reads only local events, so it gets a gap for these.
+        let missing_history = self.gateway.reads().missing_older_events(self.stream, None).await;
         let mut cursor = Cursor::start(self.stream);
         for StoredLaneExtent { lane, start_offset, .. } in
             extents.iter().copied().filter(|extent| extent.start_offset > Offset::ZERO)
@@ -537,7 +538,7 @@ impl Subscription {
         let extents = extents_for_seek(self.gateway.reads(), row, time).await?;
         check_not_converting(&self.gateway, row)?;
         let missing_history = if time.is_some() {
-            self.find_missing_history(time).await
+            self.gateway.reads().missing_older_events(self.stream, time).await
         } else {
             MissingOlderEvents::default()
         };
@@ -557,15 +558,6 @@ impl Subscription {
         self.start_in_stream_order(cursor);
         self.plan.allow_any_start_offset();
         Ok(())
-    }
-
-    /// Finds the stream's events that only other regions have. Finds none for a latest-by-key reader, which reads only
-    /// local events.
-    async fn find_missing_history(&self, time: Option<Timestamp>) -> MissingOlderEvents {
-        match &self.key_index {
-            Some(_) => MissingOlderEvents::default(),
-            None => self.gateway.reads().missing_older_events(self.stream, time).await,
-        }
     }
 
     async fn run(mut self, mut credits: CreditSource, out: ResponseStream<ResponseChunk>, partitions: u32) {

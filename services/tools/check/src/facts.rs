@@ -3,8 +3,8 @@
 use meridian_connect::names::NodeNames;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
-    GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListBucketsResponse, ListShardsResponse,
-    LogCompactionStatus, Node, NodeCondition, Tenant, WorldRegion,
+    GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListBucketsResponse, ListShardsResponse, Node,
+    NodeCondition, Stream, Tenant, WorldRegion,
 };
 
 /// Everything collected about a cluster's regions and nodes.
@@ -16,8 +16,8 @@ pub struct ClusterDiagnostics {
     pub nodes: Vec<NodeDiagnostics>,
     /// The tenants that the caller may view.
     pub tenants: Vec<Tenant>,
-    /// The log compaction of the streams that the caller may view, each with its `TENANT/STREAM`.
-    pub compaction: Vec<(String, LogCompactionStatus)>,
+    /// The streams that the caller may view.
+    pub streams: Vec<Stream>,
     pub buckets: ListBucketsResponse,
     /// Display names of the nodes.
     pub node_names: NodeNames,

@@ -38,6 +38,10 @@ pub enum Check {
     Settings,
     /// Whether streams await the opt-in to log compaction, or have invalid compaction settings.
     Compaction,
+    /// Whether defaults can lose or skip events unnoticed.
+    DataLoss,
+    /// Whether Kafka consumers can miss events because streams have one topic per region.
+    KafkaTopics,
     /// Whether tiered streams have buckets, and uploads, erasure and key rotations keep up.
     Tiering,
     /// Whether each region survives the loss of an availability zone.

@@ -9,8 +9,8 @@ use futures::{StreamExt as _, stream};
 use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
-    GetNodeRequest, GetNodeResponse, GetTopologyResponse, GetWorldResponse, LogCompactionStatus, Tenant,
-    WorldNode, WorldRegion,
+    GetNodeRequest, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Stream, Tenant, WorldNode,
+    WorldRegion,
 };
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::CommandFailure;
@@ -58,28 +58,22 @@ pub async fn gather_cluster_diagnostics(
         regions: regions.into_iter().flatten().collect(),
         nodes,
         tenants,
-        compaction: Vec::new(),
+        streams: Vec::new(),
         buckets: Box::pin(admin.list_buckets()).await.unwrap_or_default(),
         node_names,
         overview,
     })
 }
 
-/// Collects [`ClusterDiagnostics::compaction`]. A support bundle omits it, because it names streams.
-pub async fn gather_compaction(
-    target: &ConnectionFlags,
-    timeout: Duration,
-    tenants: &[Tenant],
-) -> Vec<(String, LogCompactionStatus)> {
+/// Collects [`ClusterDiagnostics::streams`]. A support bundle omits them, because findings would name them.
+pub async fn gather_streams(target: &ConnectionFlags, timeout: Duration, tenants: &[Tenant]) -> Vec<Stream> {
     let names: Vec<_> = tenants.iter().filter_map(|tenant| TenantName::new(&tenant.name).ok()).collect();
     let listings = stream::iter(names).map(|tenant| async move {
         let admin = target.with_tenant(tenant).any_region_client(timeout).ok()?.admin();
         admin.list_streams().await.ok()
     });
     let listings: Vec<_> = listings.buffered(MAX_CONCURRENT_STREAM_LISTINGS).collect().await;
-    let statuses =
-        listings.into_iter().flatten().flatten().filter_map(|stream| stream.name.zip(stream.compaction));
-    statuses.map(|(name, status)| (format!("{}/{}", name.tenant, name.stream), status)).collect()
+    listings.into_iter().flatten().flatten().collect()
 }
 
 fn is_unimplemented(error: &SdkError) -> bool {

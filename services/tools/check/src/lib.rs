@@ -67,8 +67,9 @@ impl CheckReport {
 
 pub async fn run(args: Args) -> CommandOutcome {
     let mut facts = gather_cluster_diagnostics(&args.connection, args.timeout, 0).await?;
-    if !args.skip.contains(&Check::Compaction) {
-        facts.compaction = gather::gather_compaction(&args.connection, args.timeout, &facts.tenants).await;
+    if [Check::Compaction, Check::DataLoss, Check::KafkaTopics].iter().any(|check| !args.skip.contains(check))
+    {
+        facts.streams = gather::gather_streams(&args.connection, args.timeout, &facts.tenants).await;
     }
     let report = CheckReport::new(&facts, &args.skip);
     if args.json {

@@ -9,7 +9,11 @@ use super::super::finding::{Check, Finding, Verdict};
 
 pub fn check_compaction(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let warn = |message: String| Finding::new(Check::Compaction, Verdict::Warning, message);
-    let awaiting = facts.compaction.iter().filter(|(_, status)| status.state() == State::AwaitingOptIn);
+    let streams =
+        facts.streams.iter().filter_map(|stream| stream.name.as_ref().zip(stream.compaction.as_ref()));
+    let statuses: Vec<_> =
+        streams.map(|(name, status)| (format!("{}/{}", name.tenant, name.stream), status)).collect();
+    let awaiting = statuses.iter().filter(|(_, status)| status.state() == State::AwaitingOptIn);
     let names = listed(awaiting.map(|(name, _)| name));
     let mut findings = Vec::new();
     if !names.is_empty() {
@@ -21,7 +25,7 @@ pub fn check_compaction(facts: &ClusterDiagnostics) -> Vec<Finding> {
             "docs/develop/compaction.md#opt-in",
         ));
     }
-    for (name, status) in &facts.compaction {
+    for (name, status) in &statuses {
         findings.extend(status.warnings.iter().map(|warning| {
             warn(format!("stream {name}: {warning}")).with_advice(
                 "Correct the setting with `meridian stream update`",

@@ -13,6 +13,7 @@ mod processes;
 mod quorum;
 mod settings;
 mod shards;
+mod silent_loss;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -48,6 +49,8 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         access::check_listeners,
         settings::check_versions,
         settings::check_settings,
+        silent_loss::check_data_loss,
+        silent_loss::check_kafka_topics,
     ];
     let run_checks = |checks: &[fn(&ClusterDiagnostics) -> Vec<Finding>]| {
         checks.iter().flat_map(|check| check(facts)).collect::<Vec<_>>()

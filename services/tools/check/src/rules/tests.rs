@@ -5,13 +5,14 @@ use std::path::Path;
 use meridian_connect::names::NodeNames;
 use meridian_node::config::{ClientTlsMode, ConfigDuration, NodeConfig, PeerTlsMode};
 use meridian_sdk::v1::log_compaction_status::State::{Active, AwaitingOptIn, Off};
+use meridian_sdk::v1::stream_region;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::zone_survival::State::{AtRisk, NoZones, Survives};
 use meridian_sdk::v1::{
-    Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Link,
-    ListBucketsResponse, ListShardsResponse, LogCompactionStatus, Node, NodeCondition, NodeUsage, Rate,
-    RegionBucket, RegionSample, Shard, SurvivalStatus, Tenant, UnreachedAddress, WorldLink, WorldRegion,
-    ZoneSurvival,
+    Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, HomeStatus,
+    Link, ListBucketsResponse, ListShardsResponse, LogCompactionStatus, Node, NodeCondition, NodeUsage, Rate,
+    RegionBucket, RegionSample, Shard, Stream, StreamRef, StreamRegion, StreamSettings, SurvivalStatus,
+    Tenant, UnreachedAddress, WorldLink, WorldRegion, ZoneSurvival,
 };
 
 use super::super::facts::{
@@ -32,6 +33,7 @@ fn secure_settings(id: u32, region: &str) -> NodeConfig {
     let regions: Vec<String> = REGIONS.iter().enumerate().map(format_region_entry).collect();
     let config_toml = format!(
         "[node]\nid = {id}\nregion = \"{region}\"\n[cluster]\nuuid = \"6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001\"\n\
+         allow_founding = false\n\
          regions = [{}]\nnodes = [{{ id = {id}, region = \"{region}\", peer = \"https://a:7501\", client = \"https://a:7401\" }}, \
          {{ id = 101, region = \"us\", peer = \"https://b:1\", client = \"https://b:2\" }}, \
          {{ id = 102, region = \"eu\", peer = \"https://c:1\", client = \"https://c:2\" }}, \
@@ -132,7 +134,7 @@ fn healthy_cluster() -> ClusterDiagnostics {
             ..GetWorldResponse::default()
         },
         regions: REGIONS.iter().map(region_facts).collect(),
-        compaction: Vec::new(),
+        streams: Vec::new(),
         buckets: ListBucketsResponse::default(),
         node_names: NodeNames::new(None, &node_infos),
         nodes,
@@ -194,9 +196,107 @@ fn zone_survival_mut(facts: &mut ClusterDiagnostics) -> &mut ZoneSurvival {
     facts.overview.regions[0].zone_survival.get_or_insert_default()
 }
 
+/// Adds an ordinary stream that has deletion protection. `name` is `TENANT/STREAM`.
+fn add_stream<'a>(facts: &'a mut ClusterDiagnostics, name: &str) -> &'a mut Stream {
+    let (tenant, stream) = name.split_once('/').unwrap();
+    facts.streams.push(Stream {
+        name: Some(StreamRef { tenant: tenant.into(), stream: stream.into() }),
+        settings: Some(StreamSettings { deletion_protection: Some(true), ..StreamSettings::default() }),
+        ..Stream::default()
+    });
+    facts.streams.last_mut().unwrap()
+}
+
+/// Like [`add_stream`], but returns the stream's settings.
+fn add_stream_settings<'a>(facts: &'a mut ClusterDiagnostics, name: &str) -> &'a mut StreamSettings {
+    add_stream(facts, name).settings.as_mut().unwrap()
+}
+
+fn enable_kafka(facts: &mut ClusterDiagnostics) {
+    settings_mut(facts, 0).listen.kafka = "127.0.0.1:9092".parse().ok();
+}
+
 const CASES: &[TestCase] = &[
     (|_| {}, &[]),
     (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
+    (
+        |facts| {
+            for (name, on_timeout) in [("t/a", "fail"), ("t/b", "acknowledge")] {
+                let settings = add_stream_settings(facts, name);
+                settings.min_regions = 2;
+                settings.labels.insert("meridian.on-regions-timeout".into(), on_timeout.into());
+            }
+            add_stream_settings(facts, "t/c").min_regions = 2;
+            facts.streams[2].home =
+                Some(HomeStatus { fails_over_with_tenant: true, ..HomeStatus::default() });
+            add_stream_settings(facts, "t/d").min_regions = 2;
+        },
+        &[(Check::DataLoss, Warning, "", "times out: t/d")],
+    ),
+    (
+        |facts| {
+            for name in ["default/a", "t/a"] {
+                add_stream_settings(facts, name).retention_ms = Some(100_000);
+            }
+            report_mut(facts, 0).response.metrics = [
+                r#"meridian_group_lag_seconds{stream="a",group="fast"} 79.5"#,
+                r#"meridian_group_lag_seconds{stream="a",group="slow"} 80.5"#,
+                r#"meridian_group_lag_seconds{stream="t/a",group="stuck"} 100.0"#,
+            ]
+            .join("\n");
+        },
+        &[(Check::DataLoss, Warning, "", "miss: default/a@slow, t/a@stuck")],
+    ),
+    (
+        |facts| {
+            for (name, days) in [("t/a", 14), ("t/a.p.dead", 30), ("t/a.q.dead", 14)] {
+                add_stream_settings(facts, name).retention_ms = Some(days * DAY_MS);
+            }
+        },
+        &[(Check::DataLoss, Warning, "", "redriven: t/a.q.dead")],
+    ),
+    (
+        |facts| {
+            for name in ["system/audit", "t/_schemas"].into_iter().chain(["t/a"; 12]) {
+                add_stream_settings(facts, name).deletion_protection = None;
+            }
+        },
+        &[(Check::DataLoss, Warning, "", "t/a, t/a and 2 more")],
+    ),
+    (
+        |facts| settings_mut(facts, 0).cluster.allow_founding = true,
+        &[(Check::DataLoss, Warning, "", "bootstrap a second cluster")],
+    ),
+    (
+        |facts| {
+            enable_kafka(facts);
+            add_stream(facts, "t/home").home = Some(HomeStatus::default());
+            let state = stream_region::State::Active.into();
+            add_stream(facts, "t/local").regions.push(StreamRegion { state, ..StreamRegion::default() });
+            for name in ["t/eu.home", "u/eu.a", "t/x.a", "t/a", "t/eu.a"] {
+                add_stream(facts, name);
+            }
+        },
+        &[
+            (Check::KafkaTopics, Warning, "", "other regions: t/eu.home, u/eu.a"),
+            (Check::KafkaTopics, Warning, "", "Kafka consumers: t/eu.a"),
+        ],
+    ),
+    (
+        |facts| {
+            enable_kafka(facts);
+            facts.overview.feature_level = 14;
+        },
+        &[(Check::KafkaTopics, Warning, "", "restart Kafka offsets at 0")],
+    ),
+    (
+        |facts| {
+            enable_kafka(facts);
+            facts.overview.feature_level = 14;
+            (0..9).for_each(|node| settings_mut(facts, node).placement.continue_offsets = true);
+        },
+        &[],
+    ),
     (
         |facts| zone_survival_mut(facts).set_state(AtRisk),
         &[(Check::Zones, Warning, "us", "does not survive")],
@@ -547,11 +647,10 @@ const CASES: &[TestCase] = &[
             for (name, state) in
                 [("t/a", Active), ("t/b", AwaitingOptIn), ("t/c", Off), ("u/d", AwaitingOptIn)]
             {
-                facts
-                    .compaction
-                    .push((name.into(), LogCompactionStatus { state: state.into(), ..Default::default() }));
+                add_stream(facts, name).compaction =
+                    Some(LogCompactionStatus { state: state.into(), ..Default::default() });
             }
-            facts.compaction[0].1.warnings.push("invalid value".into());
+            facts.streams[0].compaction.as_mut().unwrap().warnings.push("invalid value".into());
         },
         &[
             (Check::Compaction, Warning, "", "log compaction: t/b, u/d"),

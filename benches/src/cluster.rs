@@ -115,16 +115,12 @@ impl Cluster {
     }
 
     /// Limits every stream created from now on to its newest `bytes` bytes in each region.
-    ///
-    /// # Errors
-    /// Not supported for Kafka.
-    pub fn set_retention_bytes(&mut self, bytes: u64) -> Result<(), BenchError> {
+    pub fn set_retention_bytes(&mut self, bytes: u64) {
         match self {
             Self::Meridian(cluster) => cluster.set_retention_bytes(bytes),
             Self::JetStream(servers) => servers.set_retention_bytes(bytes),
-            Self::Kafka(_) => return Err(BenchError::other("Kafka is not measured with a retention")),
+            Self::Kafka(servers) => servers.retention_bytes = Some(bytes),
         }
-        Ok(())
     }
 
     /// Creates a stream in the publishing region.
@@ -249,7 +245,7 @@ impl Cluster {
         match self {
             Self::Meridian(cluster) => cluster.mirrored_event_count(stream).await,
             Self::JetStream(servers) => servers.mirrored_event_count(stream).await,
-            Self::Kafka(servers) => servers.stored_event_count(1, stream).await,
+            Self::Kafka(servers) => servers.broker_client(1)?.poll_event_count(stream).await,
         }
     }
 
@@ -439,7 +435,7 @@ mod tests {
         .unwrap();
         let mut cluster = Cluster::Meridian(meridian);
         // The test publishes about 18 KB, so this limit makes retention delete events.
-        cluster.set_retention_bytes(4 << 10).unwrap();
+        cluster.set_retention_bytes(4 << 10);
         cluster.create_stream(STREAM).await.unwrap();
         publish(&cluster, BatchMode::OneEventPerMessage, 0..EVENTS_PER_LOAD).await;
         let meridian = cluster.as_meridian().unwrap();
@@ -450,6 +446,7 @@ mod tests {
             assert!(started.elapsed() < DEFAULT_STEP_TIMEOUT, "nothing goes");
             sleep(Duration::from_millis(20)).await;
         }
+        cluster.verify_event_count(STREAM, EVENTS_PER_LOAD).await.unwrap();
         cluster.verify_convergence(STREAM, EVENTS_PER_LOAD).await.unwrap();
         cluster.shutdown().await.unwrap();
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rdkafka::admin::{AdminClient, AdminOptions, AlterConfig, NewTopic, ResourceSpecifier, TopicReplication};
-use rdkafka::client::DefaultClientContext;
+use rdkafka::client::{Client, ClientContext, DefaultClientContext};
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::types::RDKafkaErrorCode;
 use tokio::task::spawn_blocking;
@@ -26,12 +26,13 @@ const EVENT_COUNT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct BrokerClient {
     /// Bootstrap address for clients.
     pub address: SocketAddr,
-    admin: AdminClient<DefaultClientContext>,
+    admin: Arc<AdminClient<DefaultClientContext>>,
 }
 
 impl BrokerClient {
     pub fn new(address: SocketAddr) -> Result<Self, BenchError> {
-        Ok(Self { address, admin: settings::client_config(address).create()? })
+        let admin: AdminClient<DefaultClientContext> = settings::client_config(address).create()?;
+        Ok(Self { address, admin: Arc::new(admin) })
     }
 
     /// Connects a publisher for `topic`.
@@ -57,19 +58,21 @@ impl BrokerClient {
         replicas: usize,
         flush: KafkaFlushPolicy,
     ) -> Result<(), BenchError> {
-        self.create_topic_with_replication(topic, TopicReplication::Fixed(replicas as i32), flush).await
+        self.create_topic_with_replication(topic, TopicReplication::Fixed(replicas as i32), flush, None).await
     }
 
-    /// Like [`BrokerClient::create_topic`], but can assign the replicas to brokers.
+    /// Like [`BrokerClient::create_topic`], but can assign the replicas to brokers, and limit the topic's size.
     pub async fn create_topic_with_replication(
         &self,
         topic: &str,
         replication: TopicReplication<'_>,
         flush: KafkaFlushPolicy,
+        retention_bytes: Option<u64>,
     ) -> Result<(), BenchError> {
+        let configs = settings::topic_configs(flush, retention_bytes);
         let mut new_topic = NewTopic::new(topic, PARTITIONS_PER_STREAM as i32, replication);
-        if flush == KafkaFlushPolicy::EachMessage {
-            new_topic = new_topic.set("flush.messages", "1");
+        for (name, value) in &configs {
+            new_topic = new_topic.set(name, value);
         }
         let results = self.admin.create_topics(&[new_topic], &admin_options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))?;
@@ -106,17 +109,25 @@ impl BrokerClient {
         results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))
     }
 
-    /// Returns the number of events in a topic. The count is exact, because without transactions and compaction every
-    /// offset is an event.
+    /// Returns the number of events that a topic has stored, including those since removed by retention. The count is
+    /// exact, because without transactions every offset is an event.
     pub async fn stored_event_count(&self, topic: &str) -> Result<u64, BenchError> {
         let (config, topic) =
             (settings::consumer_config(KafkaTuning::Latency, self.address), topic.to_owned());
         spawn_blocking(move || {
             // Use a new client each time, because a client that queried the topic too early caches that the topic does
             // not exist.
-            count_events(&config.create::<BaseConsumer>()?, &topic)
+            let consumer: BaseConsumer = config.create()?;
+            count_events(consumer.client(), &topic)
         })
         .await?
+    }
+
+    /// Like [`BrokerClient::stored_event_count`], but reuses a connection, so it is cheap enough to call during a load.
+    /// The topic must exist.
+    pub async fn poll_event_count(&self, topic: &str) -> Result<u64, BenchError> {
+        let (admin, topic) = (Arc::clone(&self.admin), topic.to_owned());
+        spawn_blocking(move || count_events(admin.inner(), &topic)).await?
     }
 
     /// Waits until a topic has at least `events` events, and returns the time at which it had them. That time excludes
@@ -128,7 +139,7 @@ impl BrokerClient {
             let consumer: BaseConsumer = config.create()?;
             let (mut last_count, mut last_progress) = (0, Instant::now());
             loop {
-                let count = count_events(&consumer, &topic)?;
+                let count = count_events(consumer.client(), &topic)?;
                 if count >= events {
                     return Ok(Instant::now());
                 }
@@ -146,12 +157,11 @@ impl BrokerClient {
     }
 }
 
-fn count_events(consumer: &BaseConsumer, topic: &str) -> Result<u64, BenchError> {
+fn count_events<C: ClientContext>(client: &Client<C>, topic: &str) -> Result<u64, BenchError> {
     let mut events = 0;
     for partition in 0..PARTITIONS_PER_STREAM {
-        let (low_watermark, high_watermark) =
-            consumer.fetch_watermarks(topic, partition as i32, JVM_START_STOP_TIMEOUT)?;
-        events += high_watermark.abs_diff(low_watermark);
+        let (_, high_watermark) = client.fetch_watermarks(topic, partition as i32, JVM_START_STOP_TIMEOUT)?;
+        events += high_watermark.unsigned_abs();
     }
     Ok(events)
 }

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rdkafka::admin::TopicReplication;
 use tokio::time::sleep;
 
 pub use self::broker::BrokerClient;
@@ -52,6 +53,8 @@ pub struct KafkaOptions {
 pub struct KafkaDeployment {
     /// Options for the topics and clients that are created from now on.
     pub options: KafkaOptions,
+    /// Bytes that each region retains of the topics that are created from now on. `None` means unlimited.
+    pub retention_bytes: Option<u64>,
     dir: PathBuf,
     clusters: Vec<Cluster>,
     mirror_maker: Option<ConnectWorker>,
@@ -84,7 +87,7 @@ impl KafkaDeployment {
             ([_], _) => None,
             _ => return Err(BenchError::other("Kafka is run in one region or in two")),
         };
-        let kafka = Self { options, dir, clusters, mirror_maker };
+        let kafka = Self { options, retention_bytes: None, dir, clusters, mirror_maker };
         kafka.warm_up().await?;
         Ok(kafka)
     }
@@ -130,9 +133,15 @@ impl KafkaDeployment {
     /// Returns the error of a cluster or MirrorMaker 2.
     pub async fn create_topic(&self, stream: &str) -> Result<(), BenchError> {
         for cluster in &self.clusters {
+            let replication = TopicReplication::Fixed(cluster.servers.len() as i32);
             cluster
                 .broker_client
-                .create_topic(stream, cluster.servers.len(), self.options.flush_policy)
+                .create_topic_with_replication(
+                    stream,
+                    replication,
+                    self.options.flush_policy,
+                    self.retention_bytes,
+                )
                 .await?;
         }
         let (Some(mirror), [source, target]) = (&self.mirror_maker, &self.clusters[..]) else {
@@ -235,7 +244,7 @@ impl KafkaDeployment {
         KafkaPerfTools::new(site, jars, &self.dir)
     }
 
-    /// Returns the number of events in a region's topic.
+    /// Returns the number of events in a region's topic, including those since removed by retention.
     ///
     /// # Errors
     /// Returns the client's error.

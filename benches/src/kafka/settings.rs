@@ -7,6 +7,7 @@ use rdkafka::ClientConfig;
 use serde_json::{Map, Value};
 
 use super::{BatchingMode, KafkaFlushPolicy, KafkaTuning};
+use crate::plan::PARTITIONS_PER_STREAM;
 
 const BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
 const REPLICATED_BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/replicated.properties");
@@ -15,6 +16,10 @@ const CONNECT_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/connec
 const MIRROR_MAKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/mm2-common.properties");
 const MIRROR_MAKER_LATENCY_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-latency.properties");
 const MIRROR_MAKER_THROUGHPUT_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-throughput.properties");
+
+/// Segment size of a topic with retention, equal to the size of Meridian's volume files. Kafka deletes whole segments,
+/// and its default of 1 GiB exceeds a partition's limit.
+const SEGMENT_BYTES_WITH_RETENTION: u64 = 64 << 20;
 
 /// The options that `kafka-run-class.sh` passes to every JVM.
 const JVM_OPTIONS: [&str; 6] = [
@@ -117,6 +122,19 @@ pub fn stretched_broker_properties(
         ),
     ]
     .concat()
+}
+
+/// Returns the configs of a new topic. `retention_bytes` is the limit for all partitions together.
+pub fn topic_configs(flush: KafkaFlushPolicy, retention_bytes: Option<u64>) -> Vec<(&'static str, String)> {
+    let mut configs = Vec::new();
+    if flush == KafkaFlushPolicy::EachMessage {
+        configs.push(("flush.messages", "1".to_owned()));
+    }
+    if let Some(bytes) = retention_bytes {
+        configs.push(("retention.bytes", (bytes / u64::from(PARTITIONS_PER_STREAM)).to_string()));
+        configs.push(("segment.bytes", SEGMENT_BYTES_WITH_RETENTION.to_string()));
+    }
+    configs
 }
 
 /// Returns the content of the Connect worker's properties file.
@@ -253,6 +271,17 @@ mod tests {
         assert!(
             has_no_placeholders(&default_flush)
                 && has_no_placeholders(&connect_properties(addr("[::1]:1"), addr("[::1]:2")))
+        );
+    }
+
+    #[test]
+    fn topic_retention_is_divided_among_partitions() {
+        assert!(topic_configs(KafkaFlushPolicy::Default, None).is_empty());
+        let expected =
+            [("flush.messages", "1"), ("retention.bytes", "268435456"), ("segment.bytes", "67108864")];
+        assert_eq!(
+            topic_configs(KafkaFlushPolicy::EachMessage, Some(1 << 30)),
+            expected.map(|(name, value)| (name, value.to_owned()))
         );
     }
 

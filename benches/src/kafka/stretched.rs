@@ -76,7 +76,9 @@ impl StretchedCluster {
         let replicas: &[i32] = &NODE_IDS;
         let assignment = [replicas; PARTITIONS_PER_STREAM as usize];
         let replication = TopicReplication::Variable(&assignment);
-        self.broker_client.create_topic_with_replication(topic, replication, KafkaFlushPolicy::Default).await
+        self.broker_client
+            .create_topic_with_replication(topic, replication, KafkaFlushPolicy::Default, None)
+            .await
     }
 
     /// Checks that a topic has exactly `events` events, that the first node still leads it, and that all replicas are

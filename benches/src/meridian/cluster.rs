@@ -266,11 +266,16 @@ impl MeridianCluster {
     /// # Errors
     /// Fails if the query fails.
     pub async fn mirrored_event_count(&self, stream: &str) -> Result<u64, BenchError> {
-        let lanes = self.regions[1].client.admin().list_lanes(stream).await?;
+        self.received_event_count(1, stream).await
+    }
+
+    async fn received_event_count(&self, region: usize, stream: &str) -> Result<u64, BenchError> {
+        let lanes = self.regions[region].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0).sum())
     }
 
-    /// Waits until every region stores exactly `events` events of `stream`.
+    /// Waits until every region stores exactly `events` events of `stream`. Events removed by retention count as
+    /// present.
     ///
     /// # Errors
     /// Fails if a region has more, or does not get them all in time.
@@ -278,7 +283,10 @@ impl MeridianCluster {
         let started = Instant::now();
         for (index, region) in self.regions.iter().enumerate() {
             loop {
-                let stored = self.stored_event_count(index, stream).await?;
+                let stored = match self.retention_bytes {
+                    None => self.stored_event_count(index, stream).await?,
+                    Some(_) => self.received_event_count(index, stream).await?,
+                };
                 if stored == events {
                     break;
                 }

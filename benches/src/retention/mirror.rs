@@ -142,7 +142,7 @@ async fn measure_case(bench: &BenchRunner<'_>, case: &BenchmarkCase) -> Result<C
     };
     let (sites, dir) = (site::loopback_sites(case.topology), bench.cluster_dir.to_path_buf());
     let mut cluster = Cluster::start(case.system, case.topology, &sites, bench.binaries, dir).await?;
-    cluster.set_retention_bytes(RETENTION_BYTES)?;
+    cluster.set_retention_bytes(RETENTION_BYTES);
     cluster.create_stream(STREAM).await?;
     cluster.start_mirroring(STREAM).await?;
     let total_events = publish_until_files_recycled(bench, &cluster, case.topology, load).await?;

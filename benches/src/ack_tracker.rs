@@ -1,7 +1,7 @@
 //! Collects the statistics of a publish load as its acks arrive from any thread.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -39,6 +39,8 @@ pub struct AckTracker {
     /// Limits the events in flight: each unacknowledged event holds one permit. `None` if the client applies its own
     /// limit.
     in_flight_permits: Option<Semaphore>,
+    /// Number of events that the load may send in total, until the limit is raised.
+    send_limit: AtomicU64,
     has_failed: AtomicBool,
     inner: Mutex<AckTrackerState>,
 }
@@ -54,7 +56,14 @@ impl AckTracker {
     pub fn new(timings: BenchTimings, max_in_flight: Option<usize>) -> Self {
         let inner = Mutex::new(AckTrackerState { stats: PublishStats::new(), error: None });
         let in_flight_permits = max_in_flight.map(Semaphore::new);
-        Self { clock: OnceLock::new(), timings, in_flight_permits, has_failed: AtomicBool::new(false), inner }
+        Self {
+            clock: OnceLock::new(),
+            timings,
+            in_flight_permits,
+            send_limit: AtomicU64::new(u64::MAX),
+            has_failed: AtomicBool::new(false),
+            inner,
+        }
     }
 
     /// Returns the clock that times this load. The clock starts on the first call, which comes after all clients have
@@ -106,6 +115,16 @@ impl AckTracker {
         {
             permit.forget();
         }
+    }
+
+    /// Makes the sender pause once it has sent `events` events in total.
+    pub fn set_send_limit(&self, events: u64) {
+        self.send_limit.store(events, Ordering::Relaxed);
+    }
+
+    /// Returns whether the sender must wait before it sends event `index`. A failure ends the wait.
+    pub fn is_paused_at(&self, index: u64) -> bool {
+        index >= self.send_limit.load(Ordering::Relaxed) && !self.has_failed()
     }
 
     pub fn has_failed(&self) -> bool {
@@ -197,6 +216,16 @@ mod tests {
             max_latency_micros.abs_diff(40_000) <= 40,
             "counted from when it was due: {max_latency_micros}"
         );
+    }
+
+    #[test]
+    fn send_limit_pauses_sender_until_failure() {
+        let tracker = new_tracker(None);
+        assert!(!tracker.is_paused_at(2));
+        tracker.set_send_limit(2);
+        assert!(!tracker.is_paused_at(1) && tracker.is_paused_at(2));
+        tracker.record_failure(BenchError::other("refused"));
+        assert!(!tracker.is_paused_at(2));
     }
 
     #[tokio::test]

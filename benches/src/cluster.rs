@@ -60,9 +60,32 @@ impl Cluster {
         tools: &Binaries,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
+        Box::pin(Self::start_with_settings(system, topology, sites, tools, dir, "")).await
+    }
+
+    /// Like [`Cluster::start`], but appends `meridian_settings` to the configuration of each Meridian node.
+    ///
+    /// # Errors
+    /// Fails if a server does not start.
+    pub async fn start_with_settings(
+        system: SystemUnderTest,
+        topology: Topology,
+        sites: &[RegionSite],
+        tools: &Binaries,
+        dir: PathBuf,
+        meridian_settings: &str,
+    ) -> Result<Self, BenchError> {
         Ok(match system {
             SystemUnderTest::Meridian(security) => Self::Meridian(
-                MeridianCluster::start(tools.meridian_path(), security, topology, sites, dir).await?,
+                MeridianCluster::start_with_settings(
+                    tools.meridian_path(),
+                    security,
+                    topology,
+                    sites,
+                    dir,
+                    meridian_settings,
+                )
+                .await?,
             ),
             SystemUnderTest::JetStream(sync_mode) => {
                 let options = jetstream::JetStreamOptions { sync_mode };

@@ -24,6 +24,7 @@ use crate::plan::{BenchTimings, EventValueSource, PublishLoad};
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
 /// the user may not raise priorities.
 const SENDER_NICE_VALUE: i32 = -10;
+const SEND_LIMIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Publishes for the warm-up and measured periods, then waits for all acks.
 ///
@@ -105,6 +106,9 @@ async fn send_all(
                 due_time
             }
             None => {
+                while tracker.is_paused_at(index) {
+                    std::thread::sleep(SEND_LIMIT_POLL_INTERVAL);
+                }
                 tracker.acquire_in_flight_permit().await;
                 clock.now()
             }

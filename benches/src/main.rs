@@ -39,6 +39,7 @@ mod schemas;
 mod server;
 mod site;
 mod soak;
+mod steady;
 mod survival;
 mod text;
 mod tools;
@@ -57,13 +58,16 @@ use nix::sys::wait::{WaitPidFlag, waitpid};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{BenchError, wrap_io_error};
-use crate::plan::{BenchTimings, Benchmark};
+use crate::plan::{BenchTimings, Benchmark, STEADY_STATE_MEASURED_PERIOD};
 use crate::record::RunResults;
 
 /// Timeout for benchmark steps that normally take a few seconds, such as starting a server.
 const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for killed servers at exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+const DEFAULT_DISK_GB: f64 = 15.0;
+/// A node frees the space of deleted events after about 15 s, so a long load needs room for that much of its writes.
+const DEFAULT_STEADY_STATE_DISK_GB: f64 = 50.0;
 
 /// Compares Meridian with NATS JetStream and Apache Kafka.
 ///
@@ -71,9 +75,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// minutes on two cores and writes benches/RESULTS.md.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Also runs the benchmarks that `make bench` leaves out.
+    /// Also runs the benchmarks that `make bench` leaves out, except those of --steady.
     #[arg(long)]
     full: bool,
+    /// Also runs the steady-state benchmarks, which take hours. Their trials last 60 s, with retention on.
+    #[arg(long, conflicts_with_all = ["messaging", "scale", "soak", "history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention"])]
+    steady: bool,
     /// Runs each case once, briefly, without warming up Kafka and without updating RESULTS.md.
     #[arg(long, conflicts_with = "full")]
     quick: bool,
@@ -89,15 +96,16 @@ struct Args {
     /// Overrides the time for which each load is measured.
     #[arg(long, value_name = "SECONDS", value_parser = parse_positive)]
     seconds: Option<f64>,
-    /// The disk space that the run may use, which must be free. A load ends early rather than exceed it.
-    #[arg(long, value_name = "GB", default_value = "15", value_parser = parse_positive)]
-    disk_gb: f64,
+    /// The disk space that the run may use, which must be free. A load ends early rather than exceed it, and a
+    /// steady-state trial fails. Defaults to 15, or to 50 with a steady-state benchmark.
+    #[arg(long, value_name = "GB", value_parser = parse_positive)]
+    disk_gb: Option<f64>,
     /// Measures nothing, and replaces the figures of the benchmarks page and the README with those of an earlier run.
     /// FILE defaults to benches/RESULTS.json.
     #[arg(long, value_name = "FILE", exclusive = true)]
     publish: Option<Option<PathBuf>>,
     /// A file to which each trial is appended. Successful trials that it has for this commit are not repeated.
-    /// Defaults to `$MERIDIAN_BUILD/bench.jsonl` with --full.
+    /// Defaults to `$MERIDIAN_BUILD/bench.jsonl` with --full or --steady.
     #[arg(long, value_name = "FILE")]
     records: Option<PathBuf>,
     /// The path of the report. Records and charts are written next to it.
@@ -198,6 +206,7 @@ impl Args {
             return Err(BenchError::other(message));
         }
         let is_selected = |row: &Benchmark| match self.only.is_empty() {
+            true if row.is_steady_state() => self.steady,
             true => row.time_budget.is_some() || self.full,
             false => self.only.iter().any(|name| name == row.name),
         };
@@ -221,6 +230,19 @@ impl Args {
         }
     }
 
+    fn steady_state_measured_period(&self) -> Duration {
+        match self.quick || self.seconds.is_some() {
+            true => self.timings().measured_period,
+            false => STEADY_STATE_MEASURED_PERIOD,
+        }
+    }
+
+    fn max_disk_bytes(&self, benchmarks: &[Benchmark]) -> u64 {
+        let has_steady_state = benchmarks.iter().any(Benchmark::is_steady_state);
+        let default_gb = if has_steady_state { DEFAULT_STEADY_STATE_DISK_GB } else { DEFAULT_DISK_GB };
+        (self.disk_gb.unwrap_or(default_gb) * 1e9) as u64
+    }
+
     /// Returns the path of the report, or `None` to print it to stdout.
     fn output_path(&self) -> Option<PathBuf> {
         let is_full_run = !self.quick && self.only.is_empty() && self.case.is_empty();
@@ -231,7 +253,7 @@ impl Args {
     fn case_records_path(&self) -> Option<PathBuf> {
         let default_records_path =
             || std::env::var_os("MERIDIAN_BUILD").map(|build| PathBuf::from(build).join("bench.jsonl"));
-        self.records.clone().or_else(|| if self.full { default_records_path() } else { None })
+        self.records.clone().or_else(|| if self.full || self.steady { default_records_path() } else { None })
     }
 }
 
@@ -254,7 +276,7 @@ async fn async_main(args: Args) -> Result<i32, BenchError> {
     if args.list {
         for row in rows::all_benchmarks() {
             let cases: Vec<_> = row.cases.iter().map(|case| case.name.as_str()).collect();
-            println!("{:17} {}\n{:17}   {}", row.name, row.title, "", cases.join(", "));
+            println!("{:18} {}\n{:18}   {}", row.name, row.title, "", cases.join(", "));
         }
         return Ok(0);
     }
@@ -357,12 +379,15 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
         }
         return Ok(());
     }
+    let benchmarks = args.selected_benchmarks()?;
+    let max_disk_bytes = args.max_disk_bytes(&benchmarks);
     let plan = run::RunPlan {
-        benchmarks: args.selected_benchmarks()?,
+        benchmarks,
         timings: args.timings(),
+        steady_state_measured_period: args.steady_state_measured_period(),
         enforces_time_budgets: args.only.is_empty() && args.turns.is_none() && !args.full,
         is_quick: args.quick,
-        max_disk_bytes: (args.disk_gb * 1e9) as u64,
+        max_disk_bytes,
         dir,
         case_records_path: args.case_records_path(),
     };
@@ -417,6 +442,25 @@ mod tests {
         assert!(Args::try_parse_from(["x", "--ordered", "--soak"]).is_err());
         assert_eq!(parse_args(&["--survival", "0.34", "--only", "failover"]).survival, Some(0.34));
         assert!(Args::try_parse_from(["x", "--survival", "--ordered"]).is_err());
+    }
+
+    #[test]
+    fn steady_state_benchmarks_run_only_on_request() {
+        let select = |text: &[&str]| {
+            let args = parse_args(text);
+            let rows = args.selected_benchmarks().unwrap();
+            (rows.iter().any(Benchmark::is_steady_state), args.max_disk_bytes(&rows) / 1_000_000_000)
+        };
+        assert_eq!(select(&[]), (false, 15));
+        assert_eq!(select(&["--full"]), (false, 15));
+        assert_eq!(select(&["--steady"]), (true, 50));
+        assert_eq!(select(&["--only", "steady-mirror", "--disk-gb", "9"]), (true, 9));
+    }
+
+    #[test]
+    fn steady_state_trials_last_a_minute_unless_shortened() {
+        let secs = |text: &[&str]| parse_args(text).steady_state_measured_period().as_secs();
+        assert_eq!([secs(&["--steady"]), secs(&["--seconds", "5"]), secs(&["--quick"])], [60, 5, 2]);
     }
 
     #[test]

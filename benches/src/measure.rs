@@ -14,7 +14,10 @@ use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::load;
-use crate::plan::{BatchMode, BenchTimings, MAX_IN_FLIGHT_EVENTS, PublishLoad, Topology, VALUE_BYTES};
+use crate::plan::{
+    BatchMode, BenchTimings, MAX_IN_FLIGHT_EVENTS, PARTITIONS_PER_STREAM, PublishLoad,
+    STEADY_STATE_RETENTION_BYTES, Topology, VALUE_BYTES,
+};
 use crate::read::{self, ReadStats};
 use crate::record::CaseOutcome;
 use crate::tools::Binaries;
@@ -31,6 +34,11 @@ const CPU_STEAL_THRESHOLD_CORES: f64 = 0.05;
 /// How long CPU use is sampled to decide whether the servers are idle (below `MAX_CPU_CORES_WHEN_IDLE` of a core).
 const IDLE_CPU_SAMPLE_DURATION: Duration = Duration::from_secs(2);
 const MAX_CPU_CORES_WHEN_IDLE: f64 = 0.05;
+/// Maximum size of the events that a steady-state load has sent and the mirror does not have yet. It is one partition's
+/// share of the retention limit, so that retention deletes no event before it is mirrored.
+const MAX_MIRROR_BACKLOG_BYTES: u64 = STEADY_STATE_RETENTION_BYTES / PARTITIONS_PER_STREAM as u64;
+/// Interval between checks of the mirror's backlog. It allows a mirrored rate of up to 5 GiB/s.
+const MIRROR_BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The binaries, timings and directory with which cases are run.
 #[derive(Debug)]
@@ -151,6 +159,21 @@ impl BenchRunner<'_> {
         cluster: &Cluster,
         topology: Topology,
         load: PublishLoad,
+        stream_and_prior_events: (&str, u64),
+    ) -> Result<CaseOutcome, BenchError> {
+        Box::pin(self.measure_phase("publish", cluster, topology, load, stream_and_prior_events)).await
+    }
+
+    /// Like [`BenchRunner::measure_publish`], but announces the load to a profiler as `phase`.
+    ///
+    /// # Errors
+    /// Fails if an event is lost or duplicated.
+    pub async fn measure_phase(
+        &self,
+        phase: &str,
+        cluster: &Cluster,
+        topology: Topology,
+        load: PublishLoad,
         (stream, prior_events): (&str, u64),
     ) -> Result<CaseOutcome, BenchError> {
         let (clock_tx, clock_rx) = watch::channel(None);
@@ -172,11 +195,22 @@ impl BenchRunner<'_> {
         let nodes = cluster.node_processes();
         let tracker = Arc::new(AckTracker::new(self.timings, load.max_in_flight));
         let sender = cluster.connect_publisher(stream, load.batching, Arc::clone(&tracker)).await?;
-        print_phase_for_profiler("publish", &nodes);
+        print_phase_for_profiler(phase, &nodes);
         let (cpu_before, disk_before) =
             (CpuSnapshot::capture(&nodes)?, DiskWriteCounters::capture(self.run_dir()));
         let _ = clock_tx.send(Some(tracker.clock()));
-        let publish_stats = load::publish(sender, load, self.timings, Arc::clone(&tracker)).await?;
+        let publish = Box::pin(load::publish(sender, load, self.timings, Arc::clone(&tracker)));
+        let publish_stats = if load.is_steady_state && topology.has_mirror() {
+            let max_backlog_events = MAX_MIRROR_BACKLOG_BYTES / load.value_bytes as u64;
+            let limit =
+                Box::pin(limit_mirror_backlog(cluster, (stream, prior_events), max_backlog_events, &tracker));
+            tokio::select! {
+                stats = publish => stats?,
+                error = limit => return Err(error),
+            }
+        } else {
+            publish.await?
+        };
         let _ = total_tx.send(Some(publish_stats.total_ack_count));
         let mut merged_read_stats: Option<ReadStats> = None;
         for reader in readers {
@@ -251,6 +285,25 @@ impl BenchRunner<'_> {
     /// Returns the directory of the whole run, which exists even when no server is running.
     pub fn run_dir(&self) -> &Path {
         self.cluster_dir.parent().unwrap_or(self.cluster_dir)
+    }
+}
+
+/// Keeps a load at most `max_backlog_events` ahead of the mirror. Returns only if the mirror cannot be queried.
+async fn limit_mirror_backlog(
+    cluster: &Cluster,
+    (stream, prior_events): (&str, u64),
+    max_backlog_events: u64,
+    tracker: &AckTracker,
+) -> BenchError {
+    tracker.set_send_limit(max_backlog_events);
+    loop {
+        sleep(MIRROR_BACKLOG_POLL_INTERVAL).await;
+        match cluster.mirrored_event_count(stream).await {
+            Ok(mirrored) => {
+                tracker.set_send_limit(mirrored.saturating_sub(prior_events) + max_backlog_events)
+            }
+            Err(error) => return error,
+        }
     }
 }
 

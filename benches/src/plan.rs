@@ -12,6 +12,10 @@ pub const VALUE_BYTES: usize = 1024;
 /// Maximum number of unacknowledged events when events are sent without batching. NATS clients allow 4,000 by default,
 /// but JetStream was fastest with 1,024 on the benchmark hardware.
 pub const MAX_IN_FLIGHT_EVENTS: usize = 1024;
+/// Bytes of the stream that each node retains in a steady-state trial.
+pub const STEADY_STATE_RETENTION_BYTES: u64 = 1 << 30;
+/// Default measured time of a steady-state trial.
+pub const STEADY_STATE_MEASURED_PERIOD: Duration = Duration::from_secs(60);
 
 /// A system under test and its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -80,7 +84,7 @@ impl SystemUnderTest {
     }
 
     /// Returns the name used in the report.
-    const fn label(self) -> &'static str {
+    pub const fn label(self) -> &'static str {
         match self {
             Self::Meridian(SecurityMode::Off) => "Meridian",
             Self::Meridian(SecurityMode::On) => "Meridian, TLS and API key",
@@ -233,6 +237,8 @@ pub struct PublishLoad {
     /// Number of consumers in the last region, each of which reads every event.
     pub reader_count: usize,
     pub preload: Preload,
+    /// Whether the load is measured in a steady state: with retention, after a long warm-up and for a long time.
+    pub is_steady_state: bool,
 }
 
 /// Streams or data created before a load starts.
@@ -258,6 +264,7 @@ impl PublishLoad {
             max_events_fitting_disk: u64::MAX,
             reader_count: 0,
             preload: Preload::Nothing,
+            is_steady_state: false,
         }
     }
 
@@ -307,6 +314,10 @@ impl BenchmarkCase {
     pub const fn has_fixed_rate(&self) -> bool {
         matches!(self.workload, Workload::Publish(PublishLoad { target_events_per_sec: Some(_), .. }))
     }
+
+    pub const fn is_steady_state(&self) -> bool {
+        matches!(self.workload, Workload::Publish(PublishLoad { is_steady_state: true, .. }))
+    }
 }
 
 /// A named benchmark: cases that are measured in alternation, and their targets.
@@ -319,11 +330,15 @@ pub struct Benchmark {
     /// The cases, in the order in which each repetition runs them.
     pub cases: Vec<BenchmarkCase>,
     pub targets: Vec<PerformanceTarget>,
-    /// The benchmark's share of the time of `make bench`, or `None` if only `make bench-full` runs it.
+    /// The benchmark's share of the time of `make bench`, or `None` if only `--full` or `--steady` runs it.
     pub time_budget: Option<Duration>,
 }
 
 impl Benchmark {
+    pub fn is_steady_state(&self) -> bool {
+        self.cases.iter().any(BenchmarkCase::is_steady_state)
+    }
+
     /// Keeps only the selected cases, and drops the performance targets that refer to a removed case.
     pub fn retain_cases(&mut self, is_selected: impl Fn(&BenchmarkCase) -> bool) {
         self.cases.retain(is_selected);

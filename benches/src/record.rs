@@ -56,9 +56,15 @@ pub struct CaseRecord {
 /// The measurements of one case.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct CaseOutcome {
-    /// Total events, including the warm-up. Each region was verified to have this many.
+    /// Total events, including the warm-up. Each region was verified to have these and `warm_up_load_events`.
     #[serde(rename = "events")]
     pub total_events: u64,
+    /// Events of the separate loads that warmed up a steady-state trial.
+    #[serde(default)]
+    pub warm_up_load_events: u64,
+    /// Sustained events per second in each of those loads.
+    #[serde(default)]
+    pub warm_up_load_rates: Vec<f64>,
     /// Events acknowledged per second during the measured period.
     #[serde(rename = "rate")]
     pub acked_events_per_sec: f64,
@@ -114,7 +120,7 @@ pub struct CaseOutcome {
     /// The lower of the CPU speeds before and after the trial. See [`crate::machine::measure_cpu_speed`].
     #[serde(rename = "cpu_speed")]
     pub min_cpu_speed_bytes_per_sec: Option<f64>,
-    /// Reason why the offered load differed from the intended one, if it did.
+    /// Reason why the offered load differed from the intended one, or why the trial was not in a steady state.
     #[serde(rename = "invalid")]
     pub invalid_reason: Option<String>,
     /// A caveat to show in the report.

@@ -51,6 +51,7 @@ pub fn all_benchmarks() -> Vec<Benchmark> {
         full_run_benchmarks(),
         wan_benchmarks(),
         scalability_benchmarks(),
+        steady_state_benchmarks(),
     ]
     .concat()
 }
@@ -131,6 +132,63 @@ fn full_run_only_benchmark(
     Benchmark { name, title, cases, targets, time_budget: None }
 }
 
+fn mirror_benchmark(jetstream_systems: &[SystemUnderTest], kafka_systems: &[SystemUnderTest]) -> Benchmark {
+    Benchmark {
+        name: "mirror-batched",
+        title: "Batched 1 KiB events with a live mirror",
+        cases: [
+            publish_cases(&[MERIDIAN, MERIDIAN_SECURE], TwoRegions, BATCHED_LOAD),
+            publish_cases(&[JETSTREAM], TwoRegions, UNBATCHED_LOAD),
+            batched_ingest_cases(jetstream_systems, TwoRegions, BATCHED_LOAD, MAX_IN_FLIGHT_EVENTS),
+            publish_cases(kafka_systems, TwoRegions, BATCHED_LOAD),
+            disk_baseline_cases(),
+        ]
+        .concat(),
+        targets: vec![
+            meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(3.0))),
+            PerformanceTarget {
+                is_alternative_to_previous: true,
+                ..meridian_vs_baseline_target(DISK_OVERWRITE_CASE_NAME, StoredByteRate, Some(AtLeast(0.8)))
+            },
+            meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(7.0))),
+            meridian_vs_baseline_target("jetstream-lazy-batched", EventRate, None),
+            target_between_cases(MERIDIAN_SECURE.name(), MERIDIAN.name(), EventRate, AtLeast(0.95)),
+        ],
+        time_budget: Some(Duration::from_secs(240)),
+    }
+}
+
+fn three_node_benchmark() -> Benchmark {
+    Benchmark {
+        name: "three-nodes",
+        title: "Three nodes in one region",
+        cases: [
+            publish_cases(&[MERIDIAN], ThreeNodes, BATCHED_LOAD),
+            batched_ingest_cases(&[JETSTREAM, JETSTREAM_FSYNC], ThreeNodes, BATCHED_LOAD, NATS_MAX_IN_FLIGHT),
+            publish_cases(&[KAFKA, KAFKA_FSYNC], ThreeNodes, BATCHED_LOAD),
+        ]
+        .concat(),
+        targets: [KAFKA.name(), KAFKA_FSYNC.name(), "jetstream-lazy-batched", "jetstream-always-batched"]
+            .map(|baseline| meridian_vs_baseline_target(baseline, EventRate, None))
+            .to_vec(),
+        time_budget: Some(Duration::from_secs(190)),
+    }
+}
+
+fn megabyte_benchmark() -> Benchmark {
+    let megabyte_batches = PublishLoad { batching: BatchMode::TargetBatchBytes(1_000_000), ..BATCHED_LOAD };
+    Benchmark {
+        name: "alone-megabyte",
+        title: "1 MB batches on one node",
+        cases: [publish_cases(&[MERIDIAN], SingleNode, megabyte_batches), disk_baseline_cases()].concat(),
+        targets: vec![
+            meridian_vs_baseline_target(DISK_OVERWRITE_CASE_NAME, StoredByteRate, Some(AtLeast(0.8))),
+            meridian_vs_baseline_target(DISK_APPEND_CASE_NAME, StoredByteRate, None),
+        ],
+        time_budget: Some(Duration::from_secs(45)),
+    }
+}
+
 /// The benchmarks of `make bench` that need Kafka. They are ordered so that the first three share one Kafka warm-up.
 fn kafka_comparisons() -> Vec<Benchmark> {
     let flights = PublishLoad {
@@ -139,33 +197,7 @@ fn kafka_comparisons() -> Vec<Benchmark> {
         ..BATCHED_LOAD
     };
     vec![
-        Benchmark {
-            name: "mirror-batched",
-            title: "Batched 1 KiB events with a live mirror",
-            cases: [
-                publish_cases(&[MERIDIAN, MERIDIAN_SECURE], TwoRegions, BATCHED_LOAD),
-                publish_cases(&[JETSTREAM], TwoRegions, UNBATCHED_LOAD),
-                batched_ingest_cases(&[JETSTREAM], TwoRegions, BATCHED_LOAD, MAX_IN_FLIGHT_EVENTS),
-                publish_cases(&[KAFKA], TwoRegions, BATCHED_LOAD),
-                disk_baseline_cases(),
-            ]
-            .concat(),
-            targets: vec![
-                meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(3.0))),
-                PerformanceTarget {
-                    is_alternative_to_previous: true,
-                    ..meridian_vs_baseline_target(
-                        DISK_OVERWRITE_CASE_NAME,
-                        StoredByteRate,
-                        Some(AtLeast(0.8)),
-                    )
-                },
-                meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(7.0))),
-                meridian_vs_baseline_target("jetstream-lazy-batched", EventRate, None),
-                target_between_cases(MERIDIAN_SECURE.name(), MERIDIAN.name(), EventRate, AtLeast(0.95)),
-            ],
-            time_budget: Some(Duration::from_secs(240)),
-        },
+        mirror_benchmark(&[JETSTREAM], &[KAFKA]),
         Benchmark {
             name: "flights",
             title: "Compressible real events with a live mirror",
@@ -191,31 +223,12 @@ fn kafka_comparisons() -> Vec<Benchmark> {
             ],
             time_budget: Some(Duration::from_secs(70)),
         },
-        Benchmark {
-            name: "three-nodes",
-            title: "Three nodes in one region",
-            cases: [
-                publish_cases(&[MERIDIAN], ThreeNodes, BATCHED_LOAD),
-                batched_ingest_cases(
-                    &[JETSTREAM, JETSTREAM_FSYNC],
-                    ThreeNodes,
-                    BATCHED_LOAD,
-                    NATS_MAX_IN_FLIGHT,
-                ),
-                publish_cases(&[KAFKA, KAFKA_FSYNC], ThreeNodes, BATCHED_LOAD),
-            ]
-            .concat(),
-            targets: [KAFKA.name(), KAFKA_FSYNC.name(), "jetstream-lazy-batched", "jetstream-always-batched"]
-                .map(|baseline| meridian_vs_baseline_target(baseline, EventRate, None))
-                .to_vec(),
-            time_budget: Some(Duration::from_secs(190)),
-        },
+        three_node_benchmark(),
     ]
 }
 
 /// The benchmarks of `make bench` that do not need Kafka.
 fn standard_benchmarks_without_kafka() -> Vec<Benchmark> {
-    let megabyte_batches = PublishLoad { batching: BatchMode::TargetBatchBytes(1_000_000), ..BATCHED_LOAD };
     let paced = Workload::Publish(PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(5_000) });
     vec![
         Benchmark {
@@ -225,16 +238,7 @@ fn standard_benchmarks_without_kafka() -> Vec<Benchmark> {
             targets: vec![meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(2.5)))],
             time_budget: Some(Duration::from_secs(45)),
         },
-        Benchmark {
-            name: "alone-megabyte",
-            title: "1 MB batches on one node",
-            cases: [publish_cases(&[MERIDIAN], SingleNode, megabyte_batches), disk_baseline_cases()].concat(),
-            targets: vec![
-                meridian_vs_baseline_target(DISK_OVERWRITE_CASE_NAME, StoredByteRate, Some(AtLeast(0.8))),
-                meridian_vs_baseline_target(DISK_APPEND_CASE_NAME, StoredByteRate, None),
-            ],
-            time_budget: Some(Duration::from_secs(45)),
-        },
+        megabyte_benchmark(),
         Benchmark {
             name: "lag-5000",
             title: "Latency at 5,000 events per second",
@@ -456,6 +460,33 @@ fn scalability_benchmarks() -> Vec<Benchmark> {
     ]
 }
 
+/// Returns `benchmark` under a new name, with each of its loads measured in a steady state.
+fn in_steady_state(name: &'static str, title: &'static str, mut benchmark: Benchmark) -> Benchmark {
+    for case in &mut benchmark.cases {
+        if let Workload::Publish(load) = &mut case.workload {
+            load.is_steady_state = true;
+        }
+    }
+    Benchmark { name, title, time_budget: None, ..benchmark }
+}
+
+/// The benchmarks that `--steady` adds.
+fn steady_state_benchmarks() -> Vec<Benchmark> {
+    let mut mirror = mirror_benchmark(&[JETSTREAM, JETSTREAM_FSYNC], &[KAFKA, KAFKA_FSYNC]);
+    for baseline in [KAFKA_FSYNC.name(), "jetstream-always-batched"] {
+        mirror.targets.push(meridian_vs_baseline_target(baseline, EventRate, None));
+    }
+    vec![
+        in_steady_state("steady-mirror", "Steady state: batched 1 KiB events with a live mirror", mirror),
+        in_steady_state(
+            "steady-three-nodes",
+            "Steady state: three nodes in one region",
+            three_node_benchmark(),
+        ),
+        in_steady_state("steady-megabyte", "Steady state: 1 MB batches on one node", megabyte_benchmark()),
+    ]
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -491,6 +522,20 @@ mod tests {
                 row.targets.iter().any(|target| (target.evaluated_case, target.baseline_case) == pair),
                 "{name}"
             );
+        }
+    }
+
+    #[test]
+    fn steady_state_comparisons_have_peers_with_and_without_sync() {
+        for row in steady_state_benchmarks().iter().filter(|row| row.name != "steady-megabyte") {
+            assert!(
+                row.cases.iter().all(|case| case.is_steady_state() || case.is_disk_baseline()),
+                "{}",
+                row.name
+            );
+            for peer in ["JetStream", "JetStream, fsync", "Kafka", "Kafka, fsync"] {
+                assert!(row.cases.iter().any(|case| case.system.label() == peer), "{}: {peer}", row.name);
+            }
         }
     }
 

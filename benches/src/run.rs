@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 use crate::disk_baseline::{self, PAGE_CACHE_WARM_UP_BYTES};
-use crate::error::{BenchError, wrap_io_error};
+use crate::error::BenchError;
 use crate::machine::{MachineInfo, measure_cpu_speed};
 use crate::measure::BenchRunner;
 use crate::plan::{BenchTimings, Benchmark, BenchmarkCase, SystemUnderTest};
 use crate::record::{CaseOutcome, CaseRecord, CaseRecordFile, RunResults};
 use crate::server::{BuildProfile, CURRENT_BUILD_PROFILE};
+use crate::steady::free_disk_bytes;
 use crate::text::{format_count, format_mib, format_quantiles};
 use crate::tools::Binaries;
 use crate::trial::{Trial, skip_reason};
@@ -25,6 +26,8 @@ const MAX_FAILED_TRIALS_PER_CASE: usize = 2;
 /// A trial fails if it exceeds its measured period by this much. Benchmarks outside `make bench` get five times as
 /// long.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(80);
+/// The longest duration of a steady-state trial with its warm-up, in measured periods.
+const MAX_MEASURED_PERIODS_PER_STEADY_TRIAL: u32 = 4;
 /// Time allowed for starting and warming up Kafka.
 const KAFKA_START_TIMEOUT: Duration = Duration::from_secs(240);
 const INTERRUPTED_RUN_WARNING: &str = "The run was interrupted, so some trials are missing.";
@@ -34,6 +37,8 @@ const INTERRUPTED_RUN_WARNING: &str = "The run was interrupted, so some trials a
 pub struct RunPlan {
     pub benchmarks: Vec<Benchmark>,
     pub timings: BenchTimings,
+    /// Replaces the measured period of `timings` in steady-state trials.
+    pub steady_state_measured_period: Duration,
     /// Whether a benchmark gets fewer repetitions if they would exceed its time budget.
     pub enforces_time_budgets: bool,
     /// Whether to skip the warm-ups and the comparison of stored bytes.
@@ -63,10 +68,7 @@ impl RunPlan {
     /// # Errors
     /// Fails on set-up or I/O errors. The failure of a trial is stored in its record instead.
     pub async fn run(&self, results: &mut Option<RunResults>) -> Result<(), BenchError> {
-        let file_system = rustix::fs::statvfs(&self.dir);
-        let file_system =
-            file_system.map_err(|error| wrap_io_error("read the free disk space")(error.into()))?;
-        check_free_space(file_system.f_bavail.saturating_mul(file_system.f_frsize), self.max_disk_bytes)?;
+        check_free_space(free_disk_bytes(&self.dir)?, self.max_disk_bytes)?;
         let systems: Vec<SystemUnderTest> =
             self.benchmarks.iter().flat_map(|row| &row.cases).map(|case| case.system).collect();
         let binaries = tokio::task::spawn_blocking(move || Binaries::build_or_fetch(&systems)).await??;
@@ -109,6 +111,13 @@ impl RunPlan {
         run.results.warnings.retain(|warning| warning != INTERRUPTED_RUN_WARNING);
         Ok(())
     }
+
+    fn timings_for(&self, case: &BenchmarkCase) -> BenchTimings {
+        match case.is_steady_state() {
+            true => BenchTimings { measured_period: self.steady_state_measured_period, ..self.timings },
+            false => self.timings,
+        }
+    }
 }
 
 impl BenchmarkRun<'_> {
@@ -150,7 +159,7 @@ impl BenchmarkRun<'_> {
         repetition: usize,
     ) -> Result<(), BenchError> {
         let git_commit = self.results.machine.git_commit.clone();
-        let measured_secs = self.plan.timings.measured_period.as_secs_f64();
+        let measured_secs = self.plan.timings_for(case).measured_period.as_secs_f64();
         let earlier = self
             .record_file
             .as_ref()
@@ -196,13 +205,15 @@ impl BenchmarkRun<'_> {
         case: &BenchmarkCase,
         turn: usize,
     ) -> Result<CaseOutcome, BenchError> {
-        let RunPlan { timings, max_disk_bytes, is_quick, .. } = *self.plan;
+        let RunPlan { max_disk_bytes, is_quick, .. } = *self.plan;
+        let timings = self.plan.timings_for(case);
         let is_kafka = matches!(case.system, SystemUnderTest::Kafka(..));
         let dir = self.plan.dir.join(if is_kafka { "kafka" } else { "case" });
         let bench = BenchRunner { binaries: self.binaries, timings, cluster_dir: &dir };
         let trial = Trial { bench, max_disk_bytes, is_quick, verifies_stored_bytes: turn == 1 && !is_quick };
+        let periods = if case.is_steady_state() { MAX_MEASURED_PERIODS_PER_STEADY_TRIAL } else { 1 };
         let time_limit =
-            timings.measured_period + TRIAL_TIMEOUT * if row.time_budget.is_some() { 1 } else { 5 };
+            timings.measured_period * periods + TRIAL_TIMEOUT * if row.time_budget.is_some() { 1 } else { 5 };
         if !is_kafka {
             let result = run_with_timeout(time_limit, Box::pin(trial.run(case))).await;
             let _ = std::fs::remove_dir_all(&dir);

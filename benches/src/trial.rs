@@ -14,14 +14,14 @@ use crate::kafka::{BatchingMode, BrokerClient};
 use crate::listener::{self, TestServer};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    BatchMode, BenchmarkCase, EventValueSource, KafkaFlushPolicy, Preload, PublishLoad, Topology,
-    VALUE_BYTES, Workload,
+    BatchMode, BenchmarkCase, EventValueSource, KafkaFlushPolicy, Preload, PublishLoad,
+    STEADY_STATE_RETENTION_BYTES, Topology, VALUE_BYTES, Workload,
 };
 use crate::record::CaseOutcome;
 use crate::site::{self, RegionSite};
 use crate::usage::{CpuSnapshot, reset_peak_rss};
 use crate::wan::Wan;
-use crate::{disk_baseline, flights, recovery};
+use crate::{disk_baseline, flights, recovery, steady};
 
 const STREAM: &str = "measured";
 /// The stream that holds preloaded data.
@@ -39,7 +39,8 @@ const MAX_BACKGROUND_CPU_CORES: f64 = 0.2;
 #[derive(Debug)]
 pub struct Trial<'a> {
     pub bench: BenchRunner<'a>,
-    /// The disk space that the trial may use. A load ends early rather than exceed it.
+    /// The disk space that the trial may use. A load ends early rather than exceed it, and a steady-state
+    /// trial fails.
     pub max_disk_bytes: u64,
     /// Whether to compare Meridian's stored bytes afterwards, and not only the number of events.
     pub verifies_stored_bytes: bool,
@@ -116,7 +117,16 @@ impl Trial<'_> {
         sites: &[RegionSite],
         dir: PathBuf,
     ) -> Result<CaseOutcome, BenchError> {
-        let mut cluster = Cluster::start(case.system, case.topology, sites, self.bench.binaries, dir).await?;
+        let settings = if case.is_steady_state() { steady::MERIDIAN_SETTINGS } else { "" };
+        let start = Cluster::start_with_settings(
+            case.system,
+            case.topology,
+            sites,
+            self.bench.binaries,
+            dir,
+            settings,
+        );
+        let mut cluster = Box::pin(start).await?;
         let outcome = Box::pin(self.run_on_cluster(&mut cluster, case, STREAM)).await;
         cluster.kill().await;
         outcome
@@ -135,6 +145,9 @@ impl Trial<'_> {
         if let Workload::Publish(load) = case.workload {
             self.preload(cluster, load.preload).await?;
         }
+        if case.is_steady_state() {
+            cluster.set_retention_bytes(STEADY_STATE_RETENTION_BYTES);
+        }
         cluster.create_stream(stream).await?;
         reset_peak_rss(&cluster.node_processes())?;
         let outcome = match (case.workload, &*cluster) {
@@ -143,8 +156,13 @@ impl Trial<'_> {
                     cluster.start_mirroring(stream).await?;
                 }
                 self.wait_for_low_background_cpu().await?;
-                let load = self.limit_load_to_disk_space(load, case.topology);
-                self.bench.measure_publish(cluster, case.topology, load, (stream, 0)).await?
+                if load.is_steady_state {
+                    steady::measure(&self.bench, cluster, case.topology, load, stream, self.max_disk_bytes)
+                        .await?
+                } else {
+                    let load = self.limit_load_to_disk_space(load, case.topology);
+                    self.bench.measure_publish(cluster, case.topology, load, (stream, 0)).await?
+                }
             }
             (Workload::MirrorBacklog(events), _) => {
                 self.bench.measure_catch_up(cluster, stream, events).await?
@@ -158,9 +176,15 @@ impl Trial<'_> {
             }
             _ => return Err(BenchError::other(format!("case {} cannot run on these servers", case.name))),
         };
-        match self.verifies_stored_bytes {
-            true => cluster.verify_convergence(stream, outcome.total_events).await?,
-            false => cluster.verify_event_count(stream, outcome.total_events).await?,
+        let events = outcome.warm_up_load_events + outcome.total_events;
+        // With retention, the comparison of stored bytes expects a stream that has reached its limit.
+        let can_compare_bytes = match case.workload {
+            Workload::Publish(load) if load.is_steady_state => steady::has_turned_over(events, load),
+            _ => true,
+        };
+        match self.verifies_stored_bytes && can_compare_bytes {
+            true => cluster.verify_convergence(stream, events).await?,
+            false => cluster.verify_event_count(stream, events).await?,
         }
         Ok(CaseOutcome { io_mode: cluster.io_mode(), ..outcome })
     }

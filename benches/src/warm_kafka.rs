@@ -63,6 +63,10 @@ impl WarmedUpKafka {
         trial: &Trial<'_>,
         case: &BenchmarkCase,
     ) -> Result<Option<String>, BenchError> {
+        // A steady-state trial has its own warm-up.
+        if case.is_steady_state() {
+            return Ok(None);
+        }
         if trial.is_quick {
             return Ok(Some("the JVMs were not warmed up".to_owned()));
         }
@@ -106,6 +110,7 @@ impl WarmedUpKafka {
         if let SystemUnderTest::Kafka(flush_policy, tuning) = case.system {
             self.kafka().options = KafkaOptions { flush_policy, tuning };
         }
+        self.kafka().retention_bytes = None;
         self.created_topic_count += 1;
         let topic = format!("trial{}", self.created_topic_count);
         let outcome = Box::pin(trial.run_on_cluster(&mut self.cluster, case, &topic)).await?;

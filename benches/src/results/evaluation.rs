@@ -1,7 +1,7 @@
 //! Computes the figures of a report from the recorded trials.
 //!
-//! A trial whose sender fell behind its schedule is included and flagged. Leaving it out would hide the stalls that a
-//! server causes.
+//! A trial whose sender fell behind its schedule, or that reached no steady state, is included and flagged. Leaving it
+//! out would hide the stalls that a server causes.
 
 use crate::plan::{Metric, PerformanceTarget};
 use crate::record::{CaseOutcome, CaseRecord};

@@ -12,7 +12,7 @@ pub use self::files::{publish_results_to_docs, write_report};
 
 use self::evaluation::{BenchmarkTrials, metric_value, ratio};
 use self::tables::{INVALID_TRIAL_MARKER, case_table, comparison_table};
-use crate::plan::{Benchmark, BenchmarkCase, Metric};
+use crate::plan::{Benchmark, BenchmarkCase, Metric, STEADY_STATE_RETENTION_BYTES};
 use crate::record::{CaseRecord, RunResults};
 use crate::rows::{self, DISK_APPEND_CASE_NAME, DISK_OVERWRITE_CASE_NAME};
 use crate::text::format_number;
@@ -68,10 +68,12 @@ impl<'a> Report<'a> {
             .any(|record| record.result.as_ref().is_ok_and(|outcome| outcome.invalid_reason.is_some()))
         {
             text += INVALID_TRIAL_MARKER.trim_start();
-            text += " Includes an invalid trial, in which the load generator fell behind its schedule. That delay counts as latency.\n\n";
+            text += " Includes an invalid trial, in which the load generator fell behind its schedule or no steady state was reached.\n\
+                     A delay behind the schedule counts as latency.\n\n";
         }
         for row in &self.benchmarks {
             text += &format!("## {}\n\n", row.title);
+            text += &self.describe_steady_state(row).map(|method| method + "\n\n").unwrap_or_default();
             if let Some(dir) = chart_dir
                 && charts::has_chart(row, records)
             {
@@ -83,8 +85,43 @@ impl<'a> Report<'a> {
         text
     }
 
-    /// Returns the main results in prose, or `None` if one of them is missing.
+    /// Returns how a steady-state benchmark was measured, or `None` for any other benchmark.
+    fn describe_steady_state(&self, row: &Benchmark) -> Option<String> {
+        let case = row.cases.iter().find(|case| case.is_steady_state())?;
+        let mut records = self.results.records.iter();
+        let record =
+            records.find(|record| record.benchmark_name == row.name && record.case_name == case.name)?;
+        Some(format!(
+            "Each trial is measured for {} s after a warm-up, and every system retains {} GiB on each node.",
+            record.measured_secs,
+            STEADY_STATE_RETENTION_BYTES >> 30
+        ))
+    }
+
+    /// Returns the main results in prose, or `None` if one of them is missing. Prefers those of the steady state.
     fn render_headline(&self) -> Option<String> {
+        self.render_steady_state_headline()
+            .or_else(|| self.render_headline_of("mirror-batched", "three-nodes"))
+    }
+
+    fn render_steady_state_headline(&self) -> Option<String> {
+        let names = ["steady-mirror", "steady-three-nodes"];
+        let method = self.describe_steady_state(self.benchmarks.iter().find(|row| row.name == names[0])?)?;
+        let mut text = format!("{}\n{method}", self.render_headline_of(names[0], names[1])?);
+        let unsteady_count = self
+            .results
+            .records
+            .iter()
+            .filter(|record| names.contains(&record.benchmark_name.as_str()))
+            .filter(|record| record.result.as_ref().is_ok_and(|outcome| outcome.invalid_reason.is_some()))
+            .count();
+        if unsteady_count > 0 {
+            text += &format!(" Of these benchmarks' trials, {unsteady_count} did not reach a steady state.");
+        }
+        Some(text)
+    }
+
+    fn render_headline_of(&self, mirror_row: &'static str, three_node_row: &'static str) -> Option<String> {
         let rate = |row, case| {
             BenchmarkTrials { benchmark_name: row, records: &self.results.records }
                 .median(case, Metric::EventRate)
@@ -94,15 +131,15 @@ impl<'a> Report<'a> {
             "On {} cores and one disk, Meridian publishes and mirrors **{} events of 1 KiB per second**. That is {} times the rate of\n\
              Kafka with MirrorMaker 2, and {} times the rate of NATS JetStream ({} times with its batched ingest).",
             self.results.machine.cores,
-            format_number(rate("mirror-batched", "meridian")?),
-            factor("mirror-batched", "kafka-throughput")?,
-            factor("mirror-batched", "jetstream-lazy")?,
-            factor("mirror-batched", "jetstream-lazy-batched")?,
+            format_number(rate(mirror_row, "meridian")?),
+            factor(mirror_row, "kafka-throughput")?,
+            factor(mirror_row, "jetstream-lazy")?,
+            factor(mirror_row, "jetstream-lazy-batched")?,
         );
         if let (Some(rate), Some(kafka), Some(jetstream)) = (
-            rate("three-nodes", "meridian"),
-            factor("three-nodes", "kafka-throughput"),
-            factor("three-nodes", "jetstream-lazy-batched"),
+            rate(three_node_row, "meridian"),
+            factor(three_node_row, "kafka-throughput"),
+            factor(three_node_row, "jetstream-lazy-batched"),
         ) {
             text += &format!(
                 "\nThree nodes on the same machine store {} events per second: {kafka} times the rate of three Kafka brokers with\n\
@@ -117,8 +154,11 @@ impl<'a> Report<'a> {
 
     fn render_environment(&self) -> String {
         let RunResults { machine, competitor_versions, timings, run_secs, .. } = self.results;
+        let has_steady_state = self.benchmarks.iter().any(Benchmark::is_steady_state);
+        let trial =
+            if has_steady_state { "Except in the steady-state benchmarks, each trial" } else { "Each trial" };
         let mut text = format!(
-            "- **Run:** commit {}, {}, {:.0} min. Each trial has a warm-up of {} s and is measured for {} s.\n\
+            "- **Run:** commit {}, {}, {:.0} min. {trial} has a warm-up of {} s and is measured for {} s.\n\
              - **Machine:** {} cores ({}), {:.1} GiB of memory, Linux {}, {}. Load average before the run: {}.\n\
              - **Software:** {}.\n",
             machine.git_commit,

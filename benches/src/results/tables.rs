@@ -6,7 +6,7 @@ use crate::plan::{Benchmark, BenchmarkCase, Metric, Workload};
 use crate::record::CaseRecord;
 use crate::text::{Table, format_number};
 
-/// Marks a figure that includes a trial whose sender fell behind its schedule.
+/// Marks a figure that includes a trial whose sender fell behind its schedule, or that reached no steady state.
 pub const INVALID_TRIAL_MARKER: &str = " †";
 const MISSING_VALUE_TEXT: &str = "–";
 

@@ -121,6 +121,34 @@ fn shows_figures_of_invalid_trials_and_lists_failures() {
 }
 
 #[test]
+fn headline_prefers_steady_state_and_counts_unsteady_trials() {
+    let mut results = mirror_results(1000.0);
+    assert!(!Report::new(&results).render(None).contains("steady"));
+    for case in ["meridian", "kafka-throughput", "jetstream-lazy", "jetstream-lazy-batched"] {
+        let invalid_reason = (case == "kafka-throughput").then(|| "the rate did not level off".to_owned());
+        let outcome = CaseOutcome { acked_events_per_sec: 9_000.0, invalid_reason, ..CaseOutcome::default() };
+        results
+            .records
+            .push(CaseRecord { measured_secs: 60.0, ..record("steady-mirror", case, 1, Ok(outcome)) });
+    }
+    let report = Report::new(&results);
+    let headline = report.render_headline().unwrap();
+    for part in ["**9,000 events", "measured for 60 s", "1 did not reach a steady state"] {
+        assert!(headline.contains(part), "{headline}");
+    }
+    assert_has_line(&report.render(None), "- Kafka, trial 1: invalid: the rate did not level off.");
+}
+
+#[test]
+fn reads_outcomes_without_warm_up_loads() {
+    let mut json = serde_json::to_value(CaseOutcome::default()).unwrap();
+    for field in ["warm_up_load_events", "warm_up_load_rates"] {
+        json.as_object_mut().unwrap().remove(field).unwrap();
+    }
+    assert_eq!(serde_json::from_value::<CaseOutcome>(json).unwrap(), CaseOutcome::default());
+}
+
+#[test]
 fn notes_trials_with_an_unusual_cpu_speed() {
     let trial = |(turn, speed)| {
         record(

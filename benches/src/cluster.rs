@@ -75,6 +75,16 @@ impl Cluster {
         dir: PathBuf,
         meridian_settings: &str,
     ) -> Result<Self, BenchError> {
+        let certificate_dir = match (system, topology) {
+            (SystemUnderTest::JetStream(_) | SystemUnderTest::Kafka(..), Topology::ThreeNodesWithTls) => {
+                Some(
+                    Box::pin(meridian::issue_shared_certificates(tools.meridian_path(), &dir, &sites[0]))
+                        .await?,
+                )
+            }
+            _ => None,
+        };
+        let certificate_dir = certificate_dir.as_deref();
         Ok(match system {
             SystemUnderTest::Meridian(security) => Self::Meridian(
                 MeridianCluster::start_with_settings(
@@ -91,8 +101,15 @@ impl Cluster {
                 let options = jetstream::JetStreamOptions { sync_mode };
                 let binary = tools.nats_server_path()?;
                 Self::JetStream(match topology {
-                    Topology::ThreeNodes => {
-                        JetStreamDeployment::start_replicated(binary, options, &sites[0], dir).await?
+                    Topology::ThreeNodes | Topology::ThreeNodesWithTls => {
+                        JetStreamDeployment::start_replicated(
+                            binary,
+                            options,
+                            &sites[0],
+                            certificate_dir,
+                            dir,
+                        )
+                        .await?
                     }
                     _ => JetStreamDeployment::start(binary, options, sites, dir).await?,
                 })
@@ -100,9 +117,15 @@ impl Cluster {
             SystemUnderTest::Kafka(flush_policy, tuning) => {
                 let options = kafka::KafkaOptions { flush_policy, tuning };
                 let nodes_per_region = topology.node_count() / sites.len();
-                let servers =
-                    KafkaDeployment::start(tools.kafka_jars()?, options, sites, nodes_per_region, dir)
-                        .await?;
+                let servers = KafkaDeployment::start(
+                    tools.kafka_jars()?,
+                    options,
+                    sites,
+                    nodes_per_region,
+                    certificate_dir,
+                    dir,
+                )
+                .await?;
                 Self::Kafka(Box::new(servers))
             }
         })

@@ -105,6 +105,8 @@ pub enum Topology {
     SingleNodeOnFuseDisk(Option<u32>),
     /// One region with three nodes, each of which stores every event.
     ThreeNodes,
+    /// Like `ThreeNodes`, but JetStream and Kafka use TLS. Meridian's TLS depends on its [`SecurityMode`].
+    ThreeNodesWithTls,
     /// Two single-node regions on loopback, where the second mirrors the first.
     TwoRegions,
     /// Two regions in separate network namespaces, connected by the WAN simulator.
@@ -129,7 +131,9 @@ impl Topology {
     /// Returns the region names. Events are published in the first and mirrored to the second, if there is one.
     pub const fn regions(self) -> &'static [&'static str] {
         match self {
-            Self::SingleNode | Self::SingleNodeOnFuseDisk(_) | Self::ThreeNodes => &["us"],
+            Self::SingleNode | Self::SingleNodeOnFuseDisk(_) | Self::ThreeNodes | Self::ThreeNodesWithTls => {
+                &["us"]
+            }
             Self::TwoRegions | Self::TwoRegionsOverWan(_) => &["us", "eu"],
         }
     }
@@ -141,7 +145,7 @@ impl Topology {
     /// Returns the number of nodes, each of which stores every event.
     pub const fn node_count(self) -> usize {
         match self {
-            Self::ThreeNodes => 3,
+            Self::ThreeNodes | Self::ThreeNodesWithTls => 3,
             _ => self.regions().len(),
         }
     }
@@ -150,9 +154,11 @@ impl Topology {
     pub fn one_way_delay(self) -> Duration {
         match self {
             Self::TwoRegionsOverWan(link) => link.round_trip() / 2,
-            Self::SingleNode | Self::SingleNodeOnFuseDisk(_) | Self::ThreeNodes | Self::TwoRegions => {
-                Duration::ZERO
-            }
+            Self::SingleNode
+            | Self::SingleNodeOnFuseDisk(_)
+            | Self::ThreeNodes
+            | Self::ThreeNodesWithTls
+            | Self::TwoRegions => Duration::ZERO,
         }
     }
 }

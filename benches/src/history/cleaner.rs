@@ -104,7 +104,8 @@ async fn compact_on_meridian(bench: &BenchRunner<'_>, keys: u64) -> Result<(f64,
 async fn compact_on_kafka(bench: &BenchRunner<'_>, keys: u64) -> Result<f64, BenchError> {
     let (sites, dir) = (loopback_sites(Topology::SingleNode), bench.cluster_dir.join("kafka"));
     let kafka =
-        KafkaDeployment::start(bench.binaries.kafka_jars()?, KAFKA_OPTIONS, &sites, 1, dir.clone()).await?;
+        KafkaDeployment::start(bench.binaries.kafka_jars()?, KAFKA_OPTIONS, &sites, 1, None, dir.clone())
+            .await?;
     let broker = kafka.broker_client(0)?;
     let events = fill_topic(bench, broker, keys).await?;
     // The cleaner skips a partition's active segment. The broker applies the new setting after it has confirmed it.

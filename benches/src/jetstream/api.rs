@@ -2,6 +2,7 @@
 //! dependencies.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use async_nats::{Client, ConnectOptions};
@@ -15,6 +16,14 @@ use crate::error::BenchError;
 
 /// Timeout of a JetStream management call, far above the longest simulated network round trip.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The client listener of a server.
+#[derive(Clone, Debug)]
+pub struct Endpoint {
+    pub address: SocketAddr,
+    /// The CA that signed the server's certificate, or `None` if the server has no TLS.
+    pub ca_path: Option<PathBuf>,
+}
 
 /// A connection for management calls.
 #[derive(Clone, Debug)]
@@ -78,8 +87,8 @@ impl StreamState {
 }
 
 impl ManagementClient {
-    pub async fn connect(address: SocketAddr) -> Result<Self, BenchError> {
-        let client = connect(ConnectOptions::new().request_timeout(Some(CALL_TIMEOUT)), address).await?;
+    pub async fn connect(endpoint: &Endpoint) -> Result<Self, BenchError> {
+        let client = connect(ConnectOptions::new().request_timeout(Some(CALL_TIMEOUT)), endpoint).await?;
         Ok(Self { client })
     }
 
@@ -177,10 +186,14 @@ fn size_limit_to_json(limit_bytes: Option<u64>) -> Value {
     limit_bytes.map_or_else(|| json!(-1), Value::from)
 }
 
-/// Connects to the NATS server at `address`.
-pub async fn connect(options: ConnectOptions, address: SocketAddr) -> Result<Client, BenchError> {
+/// Connects to the NATS server at `endpoint`.
+pub async fn connect(options: ConnectOptions, endpoint: &Endpoint) -> Result<Client, BenchError> {
     // The subjects are generated here, so validating them would only add overhead.
-    let options = options.skip_subject_validation(true);
+    let mut options = options.skip_subject_validation(true);
+    if let Some(ca_path) = &endpoint.ca_path {
+        options = options.add_root_certificates(ca_path.clone()).require_tls(true);
+    }
+    let address = endpoint.address;
     let client = options.connect(format!("nats://{address}")).await;
     client.map_err(|error| BenchError::other(format!("cannot connect to nats-server at {address}: {error}")))
 }

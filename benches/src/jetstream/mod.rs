@@ -80,7 +80,8 @@ impl JetStreamDeployment {
         Ok(Self { dir, servers, replica_count: 1, retention_bytes: None })
     }
 
-    /// Starts a cluster of three servers in a new directory. Each stream has a replica on every server.
+    /// Starts a cluster of three servers in a new directory. Each stream has a replica on every server. With
+    /// `certificate_dir`, all connections use TLS.
     ///
     /// # Errors
     /// Fails with the server's log if it does not start.
@@ -88,6 +89,7 @@ impl JetStreamDeployment {
         binary: &Path,
         options: JetStreamOptions,
         site: &RegionSite,
+        certificate_dir: Option<&Path>,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(wrap_io_error("create the servers' directory"))?;
@@ -99,7 +101,7 @@ impl JetStreamDeployment {
                     binary,
                     options,
                     site,
-                    ServerRole::ClusterMember { index, routes: &routes },
+                    ServerRole::ClusterMember { index, routes: &routes, certificate_dir },
                     &dir,
                 )
                 .await?,
@@ -180,7 +182,7 @@ impl JetStreamDeployment {
                 sleep(POLL_INTERVAL).await;
             };
         }
-        Publisher::new(server.address, stream, mode, tracker).await
+        Publisher::new(&server.endpoint, stream, mode, tracker).await
     }
 
     /// Connects a reader that starts at the first message, on its own connection.
@@ -189,7 +191,7 @@ impl JetStreamDeployment {
     /// Fails if it cannot connect or the stream does not exist.
     pub async fn connect_reader(&self, region: usize, stream: &str) -> Result<Reader, BenchError> {
         let server = self.server(region)?;
-        Reader::new(server.address, &server.management_client, stream).await
+        Reader::new(&server.endpoint, &server.management_client, stream).await
     }
 
     /// Creates a work queue (a stream with a consumer) in the first region and connects its workers, each on its own
@@ -208,7 +210,7 @@ impl JetStreamDeployment {
         // syncs the deletion before confirming the acknowledgement.
         server.management_client.create_stream(stream, "workqueue", 1, None).await?;
         server.management_client.create_queue(stream, consumer).await?;
-        let connect_futures = (0..workers).map(|_| Worker::new(server.address, stream, consumer));
+        let connect_futures = (0..workers).map(|_| Worker::new(&server.endpoint, stream, consumer));
         futures::future::try_join_all(connect_futures).await
     }
 

@@ -1,6 +1,5 @@
 //! Publishes to a JetStream stream from the caller's task and receives the acks on a separate task.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::ack::{self, Ack, BatchOperation};
-use super::api::connect;
+use super::api::{Endpoint, connect};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
@@ -53,7 +52,7 @@ pub struct Publisher {
 
 impl Publisher {
     pub async fn new(
-        address: SocketAddr,
+        endpoint: &Endpoint,
         stream: &str,
         mode: AckMode,
         tracker: Arc<AckTracker>,
@@ -68,7 +67,7 @@ impl Publisher {
             }
             std::future::ready(())
         });
-        let client = connect(options, address).await?;
+        let client = connect(options, endpoint).await?;
         let reply_subject_prefix = client.new_inbox();
         let replies = client.subscribe(format!("{reply_subject_prefix}.>")).await.map_err(to_bench_error)?;
         let (due_times_tx, scheduled_send_time_rx) = mpsc::unbounded_channel();

@@ -1,14 +1,12 @@
 //! Reads a JetStream stream from the start with an ordered push consumer. Delivery uses a byte-based flow control
 //! window instead of per-message acks.
 
-use std::net::SocketAddr;
-
 use async_nats::{Client, ConnectOptions, Message, Subscriber};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use serde_json::json;
 
-use super::api::{ManagementClient, connect};
+use super::api::{Endpoint, ManagementClient, connect};
 use crate::error::BenchError;
 
 /// Enough slots for JetStream's 32 MiB window even with very small messages. The client drops messages when the
@@ -29,9 +27,9 @@ pub struct Reader {
 
 impl Reader {
     /// Connects and creates the consumer.
-    pub async fn new(address: SocketAddr, api: &ManagementClient, stream: &str) -> Result<Self, BenchError> {
+    pub async fn new(endpoint: &Endpoint, api: &ManagementClient, stream: &str) -> Result<Self, BenchError> {
         let client =
-            connect(ConnectOptions::new().subscription_capacity(MAX_BUFFERED_MESSAGES), address).await?;
+            connect(ConnectOptions::new().subscription_capacity(MAX_BUFFERED_MESSAGES), endpoint).await?;
         let inbox = client.new_inbox();
         let messages = client.subscribe(inbox.clone()).await.map_err(to_bench_error)?;
         // Flush so that the server has registered this subscription before the consumer is created on another

@@ -9,7 +9,7 @@ use tokio::process::Child;
 use tokio::time::timeout;
 
 use super::JetStreamOptions;
-use super::api::ManagementClient;
+use super::api::{Endpoint, ManagementClient};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::{BenchError, wrap_io_error};
 use crate::plan::JetStreamSyncMode;
@@ -22,6 +22,7 @@ const HUB_SERVER_CONFIG: &str = include_str!("../../peers/jetstream/us.conf");
 const LEAF_NODE_CONFIG: &str = include_str!("../../peers/jetstream/eu.conf");
 /// Config of each server of a replicated region.
 const CLUSTER_CONFIG: &str = include_str!("../../peers/jetstream/cluster.conf");
+const TLS_CLUSTER_CONFIG: &str = include_str!("../../peers/jetstream/cluster-tls.conf");
 
 /// How a server connects to the others.
 #[derive(Clone, Copy, Debug)]
@@ -30,8 +31,9 @@ pub enum ServerRole<'a> {
     Hub(SocketAddr),
     /// Connects to the hub at this address.
     Leaf(SocketAddr),
-    /// Belongs to a cluster whose servers listen for each other at `routes`, and listens at `routes[index]`.
-    ClusterMember { index: usize, routes: &'a [SocketAddr] },
+    /// Belongs to a cluster whose servers listen for each other at `routes`, and listens at `routes[index]`. Uses
+    /// TLS if it has a `certificate_dir`.
+    ClusterMember { index: usize, routes: &'a [SocketAddr], certificate_dir: Option<&'a Path> },
 }
 
 /// A running `nats-server` process.
@@ -39,8 +41,7 @@ pub enum ServerRole<'a> {
 pub struct Server {
     /// Server name: the region's name, plus a number if the server is part of a JetStream cluster.
     pub name: String,
-    /// Client listen address.
-    pub address: SocketAddr,
+    pub endpoint: Endpoint,
     /// Management connection.
     pub management_client: ManagementClient,
     site: RegionSite,
@@ -59,8 +60,9 @@ impl Server {
         let (name, config_text) = match role {
             ServerRole::Hub(_) => (site.region.to_owned(), HUB_SERVER_CONFIG),
             ServerRole::Leaf(_) => (site.region.to_owned(), LEAF_NODE_CONFIG),
-            ServerRole::ClusterMember { index, .. } => {
-                (format!("{}-{}", site.region, index + 1), CLUSTER_CONFIG)
+            ServerRole::ClusterMember { index, certificate_dir, .. } => {
+                let config_text = if certificate_dir.is_some() { TLS_CLUSTER_CONFIG } else { CLUSTER_CONFIG };
+                (format!("{}-{}", site.region, index + 1), config_text)
             }
         };
         let (config, log) = (dir.join(format!("{name}.conf")), dir.join(format!("{name}.log")));
@@ -77,8 +79,15 @@ impl Server {
         let mut process = command.spawn().map_err(wrap_io_error("start nats-server"))?;
         let listen_address: (IpAddr, u16) = (address.ip(), address.port());
         wait_until_listening(listen_address, &mut process, &log, DEFAULT_STEP_TIMEOUT).await?;
-        let management_client = ManagementClient::connect(address).await?;
-        Ok(Self { name, address, management_client, site: site.clone(), process })
+        let ca_path = match role {
+            ServerRole::ClusterMember { certificate_dir, .. } => {
+                certificate_dir.map(|dir| dir.join("ca.crt"))
+            }
+            ServerRole::Hub(_) | ServerRole::Leaf(_) => None,
+        };
+        let endpoint = Endpoint { address, ca_path };
+        let management_client = ManagementClient::connect(&endpoint).await?;
+        Ok(Self { name, endpoint, management_client, site: site.clone(), process })
     }
 
     /// Returns the region name, which is also the JetStream domain.
@@ -124,10 +133,22 @@ fn config_env_vars(
     match role {
         ServerRole::Hub(address) => variables.push(("PEER_LEAF_PORT", address.port().to_string())),
         ServerRole::Leaf(hub) => variables.push(("PEER_LEAF_URL", format!("\"nats-leaf://{hub}\""))),
-        ServerRole::ClusterMember { index, routes } => {
+        ServerRole::ClusterMember { index, routes, certificate_dir } => {
             let urls: Vec<String> = routes.iter().map(|route| format!("\"nats-route://{route}\"")).collect();
             variables.push(("PEER_ROUTE_PORT", routes[index].port().to_string()));
             variables.push(("PEER_ROUTES", format!("[{}]", urls.join(","))));
+            if let Some(dir) = certificate_dir {
+                let files = [
+                    ("PEER_CA", "ca.crt"),
+                    ("PEER_CLIENT_CERT", "client.crt"),
+                    ("PEER_CLIENT_KEY", "client.key"),
+                    ("PEER_ROUTE_CERT", "peer.crt"),
+                    ("PEER_ROUTE_KEY", "peer.key"),
+                ];
+                variables.extend(
+                    files.map(|(variable, file)| (variable, format!("\"{}\"", dir.join(file).display()))),
+                );
+            }
         }
     }
     variables
@@ -144,7 +165,15 @@ mod tests {
         for (role, config) in [
             (ServerRole::Hub(address), HUB_SERVER_CONFIG),
             (ServerRole::Leaf(address), LEAF_NODE_CONFIG),
-            (ServerRole::ClusterMember { index: 0, routes: &routes }, CLUSTER_CONFIG),
+            (ServerRole::ClusterMember { index: 0, routes: &routes, certificate_dir: None }, CLUSTER_CONFIG),
+            (
+                ServerRole::ClusterMember {
+                    index: 0,
+                    routes: &routes,
+                    certificate_dir: Some(Path::new("/pki")),
+                },
+                TLS_CLUSTER_CONFIG,
+            ),
         ] {
             let variables = config_env_vars(options, "us", address, role, Path::new("/store"));
             for name in config.split(['$', '\n']).filter(|part| part.starts_with("PEER_")) {

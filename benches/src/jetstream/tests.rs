@@ -133,7 +133,7 @@ async fn cluster_stores_batches_in_three_replicas() {
     let (options, site) =
         (JetStreamOptions { sync_mode: JetStreamSyncMode::Always }, RegionSite::on_loopback("us"));
     let jetstream =
-        JetStreamDeployment::start_replicated(&binary, options, &site, dir.path().join("jetstream"))
+        JetStreamDeployment::start_replicated(&binary, options, &site, None, dir.path().join("jetstream"))
             .await
             .unwrap();
     jetstream.create_stream("replicated").await.unwrap();

@@ -1,6 +1,5 @@
 //! A JetStream queue worker that pulls messages, acks each one on arrival and waits for the server's confirmation.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_nats::subject::Subject;
@@ -10,7 +9,7 @@ use futures::StreamExt as _;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::api::connect;
+use super::api::{Endpoint, connect};
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::error::BenchError;
 use crate::round::{MAX_EVENTS_PER_RECEIVE, QueueDeliveryTracker, RECEIVE_TIMEOUT};
@@ -27,8 +26,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    pub async fn new(address: SocketAddr, stream: &str, consumer: &str) -> Result<Self, BenchError> {
-        let client = connect(ConnectOptions::new(), address).await?;
+    pub async fn new(endpoint: &Endpoint, stream: &str, consumer: &str) -> Result<Self, BenchError> {
+        let client = connect(ConnectOptions::new(), endpoint).await?;
         let inbox_subject = Subject::from(client.new_inbox());
         let messages = client.subscribe(inbox_subject.clone()).await.map_err(to_bench_error)?;
         let pull_subject = Subject::from(format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"));

@@ -27,6 +27,7 @@ impl Cluster {
         site: &RegionSite,
         node_count: usize,
         flush: KafkaFlushPolicy,
+        certificate_dir: Option<&Path>,
         jars: &Path,
         dir: &Path,
     ) -> Result<Self, BenchError> {
@@ -37,6 +38,15 @@ impl Cluster {
             let mut properties = settings::broker_properties(flush, address, controller, &dir.join(&name));
             if node_count > 1 {
                 properties += &settings::replicated_broker_properties(index + 1, &controllers);
+            }
+            if let Some(certificate_dir) = certificate_dir {
+                let replication = SocketAddr::new(site.address, site.free_port()?);
+                properties +=
+                    &settings::tls_broker_properties(address, replication, controller, certificate_dir)
+                        .map_err(wrap_io_error(format!(
+                            "read the certificates in {}",
+                            certificate_dir.display()
+                        )))?;
             }
             data_dirs.push(dir.join(&name));
             start_futures.push(start_node(name, site, address, properties, node_count == 1, jars, dir));

@@ -62,7 +62,8 @@ pub struct KafkaDeployment {
 
 impl KafkaDeployment {
     /// Starts a cluster at each site and MirrorMaker 2 at the second, in a new directory. Then sends events end to end,
-    /// so that JVM start-up is not measured. `jars` is the path that `fetch.sh` printed.
+    /// so that JVM start-up is not measured. `jars` is the path that `fetch.sh` printed. With `certificate_dir`, the
+    /// nodes of a cluster connect to each other with TLS.
     ///
     /// # Errors
     /// Fails with the log of a process that does not start.
@@ -71,14 +72,16 @@ impl KafkaDeployment {
         options: KafkaOptions,
         sites: &[RegionSite],
         nodes_per_region: usize,
+        certificate_dir: Option<&Path>,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(wrap_io_error("create Kafka's directory"))?;
         let dir = dir.canonicalize().map_err(wrap_io_error("find Kafka's directory"))?;
         let (name, text) = settings::LOG4J_CONFIG_FILE;
         std::fs::write(dir.join(name), text).map_err(wrap_io_error("write how Kafka logs"))?;
-        let start_futures =
-            sites.iter().map(|site| Cluster::start(site, nodes_per_region, options.flush_policy, jars, &dir));
+        let start_futures = sites.iter().map(|site| {
+            Cluster::start(site, nodes_per_region, options.flush_policy, certificate_dir, jars, &dir)
+        });
         let clusters = futures::future::try_join_all(start_futures).await?;
         let mirror_maker = match (sites, &clusters[..]) {
             ([_, site], [_, target]) => {

@@ -12,6 +12,7 @@ use crate::plan::PARTITIONS_PER_STREAM;
 const BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
 const REPLICATED_BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/replicated.properties");
 const STRETCHED_BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/stretched.properties");
+const TLS_BROKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/tls.properties");
 const CONNECT_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/connect.properties");
 const MIRROR_MAKER_PROPERTIES_TEMPLATE: &str = include_str!("../../peers/kafka/mm2-common.properties");
 const MIRROR_MAKER_LATENCY_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-latency.properties");
@@ -86,6 +87,33 @@ pub fn replicated_broker_properties(node_id: usize, controllers: &[SocketAddr]) 
         REPLICATED_BROKER_PROPERTIES_TEMPLATE,
         &[("NODE_ID", &*node_id.to_string()), ("VOTERS", &*voters.join(","))],
     )
+}
+
+/// Returns the properties to append for TLS between the nodes of a cluster.
+///
+/// # Errors
+/// Fails if `certificate_dir` lacks `client.key`, `client.crt` or `ca.crt`.
+pub fn tls_broker_properties(
+    broker: SocketAddr,
+    replication: SocketAddr,
+    controller: SocketAddr,
+    certificate_dir: &Path,
+) -> std::io::Result<String> {
+    // A property's value must be on one line.
+    let read_pem =
+        |name: &str| std::fs::read_to_string(certificate_dir.join(name)).map(|pem| pem.replace('\n', "\\n"));
+    let (key, certificate, ca) = (read_pem("client.key")?, read_pem("client.crt")?, read_pem("ca.crt")?);
+    Ok(fill_template(
+        TLS_BROKER_PROPERTIES_TEMPLATE,
+        &[
+            ("BROKER", &*broker.to_string()),
+            ("REPLICATION", &*replication.to_string()),
+            ("CONTROLLER", &*controller.to_string()),
+            ("KEY", &*key),
+            ("CERTIFICATE", &*certificate),
+            ("CA", &*ca),
+        ],
+    ))
 }
 
 /// A listener that the nodes of other regions reach through a proxy.
@@ -289,6 +317,21 @@ mod tests {
     fn replicated_config_names_all_voters() {
         let text = replicated_broker_properties(2, &[addr("127.0.0.1:1"), addr("127.0.0.1:2")]);
         assert!(text.contains("node.id=2\ncontroller.quorum.voters=1@127.0.0.1:1,2@127.0.0.1:2\n"), "{text}");
+    }
+
+    #[test]
+    fn tls_config_has_each_certificate_on_one_line() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["client.key", "client.crt", "ca.crt"] {
+            std::fs::write(dir.path().join(name), format!("{name}\nend")).unwrap();
+        }
+        let (broker, replication, controller) =
+            (addr("127.0.0.1:1"), addr("127.0.0.1:2"), addr("127.0.0.1:3"));
+        let text = tls_broker_properties(broker, replication, controller, dir.path()).unwrap();
+        let properties = parse_properties(&text);
+        assert_eq!(properties["advertised.listeners"], "PLAINTEXT://127.0.0.1:1,REPLICATION://127.0.0.1:2");
+        assert_eq!(properties["ssl.keystore.key"], "client.key\\nend");
+        assert!(!text.contains('@'), "{text}");
     }
 
     #[test]

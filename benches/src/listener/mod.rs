@@ -98,7 +98,7 @@ async fn compare_with_kafka(
     let small_writes =
         disk_baseline::measure_writes(dir, 4 << 10, DiskWriteMode::Overwrite, scale.scaled_duration(1.0));
     let small_writes = small_writes.await?.ack_latency.unwrap_or_default();
-    let kafka = KafkaDeployment::start(&jars, KAFKA_OPTIONS, sites, 1, dir.join("kafka")).await?;
+    let kafka = KafkaDeployment::start(&jars, KAFKA_OPTIONS, sites, 1, None, dir.join("kafka")).await?;
     let meridian_and_kafka_servers =
         [meridian_server, TestServer::new("kafka", kafka.broker_client(0)?, kafka.node_processes(), dir)];
     for (server, seconds) in meridian_and_kafka_servers.iter().zip(MERIDIAN_AND_KAFKA_MAX_WARM_UP_SECS) {

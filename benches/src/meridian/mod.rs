@@ -17,4 +17,5 @@ pub use messages::StreamingPublisher;
 pub use node::NodeSpec;
 pub use reader::Reader;
 pub use sdk::SdkPublisher;
+pub use security::issue_shared_certificates;
 pub use worker::Worker;

@@ -9,6 +9,8 @@ use tokio::process::Command;
 
 use super::node::{CLUSTER_UUID, Node, NodeSpec, PKI_DIR};
 use crate::error::{BenchError, wrap_io_error};
+use crate::plan::SecurityMode;
+use crate::site::RegionSite;
 
 /// Client credentials for a secure cluster.
 #[derive(Clone, Debug)]
@@ -29,6 +31,20 @@ impl Credentials {
             .map_err(|error| BenchError::other(error.to_string()))?;
         Ok(Self { ca_path: cluster_dir.join(PKI_DIR).join("ca.crt"), api_key })
     }
+}
+
+/// Issues one node's certificates in `dir`, for the servers of another system at `site`. Returns the directory that
+/// holds them: `ca.crt`, `client.crt` for the site's address, `peer.crt` for mutual TLS, and the latter two's keys.
+///
+/// # Errors
+/// Fails if `meridian pki` fails.
+pub async fn issue_shared_certificates(
+    binary: &Path,
+    dir: &Path,
+    site: &RegionSite,
+) -> Result<PathBuf, BenchError> {
+    issue_certificates(binary, dir, &[NodeSpec::new(site, 1, SecurityMode::On)?]).await?;
+    Ok(dir.join(PKI_DIR).join("node-1"))
 }
 
 /// Creates a CA in the cluster's directory and issues the certificates that the node configs refer to.

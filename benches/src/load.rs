@@ -103,6 +103,7 @@ async fn send_all(
             Some(send_schedule) => {
                 let due_time = send_schedule.scheduled_send_time(index);
                 clock.sleep_until(due_time);
+                tracker.acquire_in_flight_permit().await;
                 due_time
             }
             None => {
@@ -114,7 +115,9 @@ async fn send_all(
             }
         };
         let is_load_finished = load.max_events.map_or(due_time >= load_end, |max_events| index >= max_events);
-        if is_load_finished || tracker.has_failed() {
+        // A long load above the system's capacity would need minutes more to send its remaining events.
+        let is_out_of_time = load.is_steady_state && stats.time_to_last_send >= load_end;
+        if is_load_finished || is_out_of_time || tracker.has_failed() {
             break;
         }
         if send_schedule.is_some() {

@@ -345,6 +345,11 @@ impl Benchmark {
         self.cases.iter().any(BenchmarkCase::is_steady_state)
     }
 
+    /// Returns whether the cases are the points of a curve of end-to-end latency against throughput.
+    pub fn is_latency_curve(&self) -> bool {
+        self.cases.iter().any(|case| case.is_steady_state() && case.has_fixed_rate())
+    }
+
     /// Keeps only the selected cases, and drops the performance targets that refer to a removed case.
     pub fn retain_cases(&mut self, is_selected: impl Fn(&BenchmarkCase) -> bool) {
         self.cases.retain(is_selected);

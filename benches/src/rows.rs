@@ -9,7 +9,7 @@ use crate::plan::Metric::{
 };
 use crate::plan::SystemUnderTest::{JetStream, Kafka, Meridian};
 use crate::plan::TargetBound::{AtLeast, AtMost};
-use crate::plan::Topology::{SingleNode, SingleNodeOnFuseDisk, ThreeNodes, TwoRegions};
+use crate::plan::Topology::{SingleNode, SingleNodeOnFuseDisk, ThreeNodes, ThreeNodesWithTls, TwoRegions};
 use crate::plan::{
     BatchMode, Benchmark, BenchmarkCase, DiskWriteMode, EventValueSource, IndexOnRestart, JetStreamSyncMode,
     KafkaFlushPolicy, KafkaTuning, MAX_IN_FLIGHT_EVENTS, Metric, PerformanceTarget, Preload, PublishLoad,
@@ -42,6 +42,8 @@ pub const UNBATCHED_LOAD: PublishLoad = PublishLoad {
 pub const NATS_MAX_IN_FLIGHT: usize = 4_000;
 const BYTES_PER_GIB: u64 = 1 << 30;
 const BACKLOG_EVENTS: u64 = 1_000_000;
+/// The offered rates of the latency curve, in events per second.
+const LATENCY_CURVE_RATES: [u64; 5] = [10_000, 50_000, 100_000, 200_000, 400_000];
 
 /// Returns all benchmarks, in the order in which they are measured.
 pub fn all_benchmarks() -> Vec<Benchmark> {
@@ -484,7 +486,33 @@ fn steady_state_benchmarks() -> Vec<Benchmark> {
             three_node_benchmark(),
         ),
         in_steady_state("steady-megabyte", "Steady state: 1 MB batches on one node", megabyte_benchmark()),
+        latency_curve_benchmark(),
     ]
+}
+
+fn latency_curve_benchmark() -> Benchmark {
+    let kafka_fsync = Kafka(KafkaFlushPolicy::EachMessage, KafkaTuning::Latency);
+    let mut cases = Vec::new();
+    for rate in LATENCY_CURVE_RATES {
+        for system in [MERIDIAN_SECURE, JETSTREAM, JETSTREAM_FSYNC, KAFKA_TUNED_FOR_LATENCY, kafka_fsync] {
+            let load = PublishLoad {
+                batching: BatchMode::Batched,
+                // JetStream's client has no limit of its own, and an overloaded server rejects messages.
+                max_in_flight: matches!(system, JetStream(_)).then_some(NATS_MAX_IN_FLIGHT),
+                is_steady_state: true,
+                ..PublishLoad::at_fixed_rate(rate)
+            };
+            let name = format!("{}-{rate}", system.name());
+            cases.push(named_case(&name, system, ThreeNodesWithTls, Workload::Publish(load)));
+        }
+    }
+    Benchmark {
+        name: "latency-curve",
+        title: "Steady state: end-to-end latency by throughput, on three nodes with TLS",
+        cases,
+        targets: Vec::new(),
+        time_budget: None,
+    }
 }
 
 #[cfg(test)]

@@ -231,8 +231,9 @@ impl BenchmarkRun<'_> {
             let note = kafka.warm_up(&trial, case).await?;
             Ok::<_, BenchError>((kafka, note))
         });
+        let warm_up_limit = if case.is_steady_state() { time_limit } else { Duration::ZERO };
         // After a failure, `kafka` is dropped, so the next trial starts new servers.
-        let (mut kafka, note) = run_with_timeout(KAFKA_START_TIMEOUT, prepare).await?;
+        let (mut kafka, note) = run_with_timeout(KAFKA_START_TIMEOUT + warm_up_limit, prepare).await?;
         let outcome = run_with_timeout(time_limit, kafka.measure(&trial, case)).await?;
         self.kafka = Some(kafka);
         Ok(CaseOutcome { note: outcome.note.clone().or(note), ..outcome })

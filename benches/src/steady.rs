@@ -19,6 +19,8 @@ use crate::warm::{MAX_WARM_UP_LOADS, has_levelled_off};
 pub const MERIDIAN_SETTINGS: &str = "\n[storage]\nretention_check_every = \"1s\"\n";
 /// Each warm-up load is measured for the trial's measured period divided by this number: 5 s by default.
 const WARM_UP_LOADS_PER_MEASURED_PERIOD: u32 = 12;
+/// A fixed-rate load warms up for its measured period divided by this number: 15 s by default.
+const FIXED_RATE_WARM_UPS_PER_MEASURED_PERIOD: u32 = 4;
 /// Interval between checks of the free disk space.
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A trial fails at this share of its disk budget. The rest is for what is written until the servers are killed.
@@ -58,6 +60,12 @@ async fn warm_up_and_measure(
     load: PublishLoad,
     stream: &str,
 ) -> Result<CaseOutcome, BenchError> {
+    if load.target_events_per_sec.is_some() {
+        // A fixed rate is level by definition, and its reader needs one load that starts on an empty stream.
+        let warm_up_period = bench.timings.measured_period / FIXED_RATE_WARM_UPS_PER_MEASURED_PERIOD;
+        let bench = BenchRunner { timings: BenchTimings { warm_up_period, ..bench.timings }, ..*bench };
+        return bench.measure_publish(cluster, topology, load, (stream, 0)).await;
+    }
     let measured_period = bench.timings.measured_period / WARM_UP_LOADS_PER_MEASURED_PERIOD;
     let warm_up = BenchRunner { timings: BenchTimings { measured_period, ..bench.timings }, ..*bench };
     let (mut events, mut rates) = (0, Vec::new());

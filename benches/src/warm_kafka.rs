@@ -54,7 +54,8 @@ impl WarmedUpKafka {
     }
 
     /// Runs `case` unrecorded, unless it has run before. New JVMs repeat it for `JVM_WARM_UP_DURATION`, and the
-    /// returned note then lists the rates reached, to show whether they had stopped rising.
+    /// returned note then lists the rates reached, to show whether they had stopped rising. For a latency curve, one
+    /// steady-state trial at full speed warms up all of a system's rates.
     ///
     /// # Errors
     /// Fails if a load fails.
@@ -63,14 +64,17 @@ impl WarmedUpKafka {
         trial: &Trial<'_>,
         case: &BenchmarkCase,
     ) -> Result<Option<String>, BenchError> {
-        // A steady-state trial has its own warm-up.
-        if case.is_steady_state() {
+        // A steady-state trial at full speed has its own warm-up.
+        if case.is_steady_state() && !case.has_fixed_rate() {
             return Ok(None);
         }
         if trial.is_quick {
             return Ok(Some("the JVMs were not warmed up".to_owned()));
         }
-        if self.warmed_up_cases.contains(case) {
+        let is_on_same_curve = |other: &BenchmarkCase| {
+            case.is_steady_state() && other.is_steady_state() && other.system == case.system
+        };
+        if self.warmed_up_cases.iter().any(|other| other == case || is_on_same_curve(other)) {
             return Ok(None);
         }
         let are_jvms_new = self.warmed_up_cases.is_empty();
@@ -82,6 +86,10 @@ impl WarmedUpKafka {
             workload => workload,
         };
         let case = BenchmarkCase { workload, ..case.clone() };
+        if case.is_steady_state() {
+            let reason = self.measure(trial, &case).await?.invalid_reason;
+            return Ok(reason.map(|reason| format!("when the JVMs were warmed up at full speed, {reason}")));
+        }
         if !are_jvms_new {
             return self.measure(trial, &case).await.map(|_| None);
         }

@@ -44,12 +44,16 @@ pub fn has_chart(row: &Benchmark, records: &[CaseRecord]) -> bool {
     cases.len() >= if row.cases[0].has_fixed_rate() { 2 } else { MIN_BARS_PER_CHART }
 }
 
-/// Draws latency by percentile for a benchmark at a fixed rate, and throughput for any other.
+/// Draws latency by throughput for a latency curve, latency by percentile for another benchmark at a fixed rate, and
+/// throughput for any other.
 ///
 /// # Errors
 /// Fails if drawing fails.
 pub fn draw_benchmark_chart(row: &Benchmark, records: &[CaseRecord]) -> Result<String, BenchError> {
     let trials = BenchmarkTrials { benchmark_name: row.name, records };
+    if row.is_latency_curve() {
+        return latency_by_throughput_chart(row, trials);
+    }
     if row.cases[0].has_fixed_rate() { latency_chart(row, trials) } else { bar_chart(row, trials) }
 }
 
@@ -128,6 +132,71 @@ fn latency_chart(row: &Benchmark, trials: BenchmarkTrials<'_>) -> Result<String,
         chart
             .configure_series_labels()
             .position(SeriesLabelPosition::UpperLeft)
+            .label_font(("sans-serif", 15))
+            .border_style(BLACK)
+            .background_style(WHITE.mix(0.8))
+            .draw()?;
+        Ok(())
+    })
+}
+
+/// One system's line in the chart of a latency curve.
+struct SystemCurve {
+    system: SystemUnderTest,
+    colour: RGBColor,
+    /// Pairs of acknowledged events per second and end-to-end p99 in milliseconds, in the order of the offered rates.
+    points: Vec<(f64, f64)>,
+}
+
+fn system_curves(row: &Benchmark, trials: BenchmarkTrials<'_>) -> Vec<SystemCurve> {
+    let mut curves: Vec<SystemCurve> = Vec::new();
+    for (case, colour) in plotted_cases(row, trials) {
+        let rate = trials.median(&case.name, Metric::EventRate);
+        let Some(point) = rate.zip(trials.median(&case.name, Metric::DeliveryLatencyP99)) else { continue };
+        match curves.iter().position(|curve| curve.system == case.system) {
+            Some(index) => curves[index].points.push(point),
+            None => curves.push(SystemCurve { system: case.system, colour, points: vec![point] }),
+        }
+    }
+    curves
+}
+
+/// Draws each system's end-to-end p99 against the rate that it achieved.
+fn latency_by_throughput_chart(row: &Benchmark, trials: BenchmarkTrials<'_>) -> Result<String, BenchError> {
+    let curves = system_curves(row, trials);
+    let points: Vec<(f64, f64)> = curves.iter().flat_map(|curve| curve.points.iter().copied()).collect();
+    let max_rate = points.iter().map(|(rate, _)| *rate).fold(1.0, f64::max);
+    let max_ms = points.iter().map(|(_, ms)| *ms).fold(0.1, f64::max);
+    let min_ms = points.iter().map(|(_, ms)| *ms).fold(max_ms, f64::min).max(0.01);
+    render_svg((CHART_WIDTH_PX, 400), |area| {
+        let mut chart = ChartBuilder::on(&area)
+            .caption(row.title, ("sans-serif", 19))
+            .margin(MARGIN_PX)
+            .margin_right(2 * MARGIN_PX)
+            .x_label_area_size(40)
+            .y_label_area_size(70)
+            .build_cartesian_2d(0.0_f64..max_rate * 1.05, (min_ms * 0.8..max_ms * 1.2).log_scale())?;
+        let format_axis_label = |value: &f64| format_number(*value);
+        chart
+            .configure_mesh()
+            .light_line_style(TRANSPARENT)
+            .label_style(("sans-serif", 15))
+            .x_labels(6)
+            .x_label_formatter(&format_axis_label)
+            .y_label_formatter(&format_axis_label)
+            .x_desc("events/s")
+            .y_desc("end-to-end p99, ms")
+            .draw()?;
+        for curve in &curves {
+            let style = curve.colour.filled().stroke_width(2);
+            chart
+                .draw_series(LineSeries::new(curve.points.iter().copied(), style).point_size(3))?
+                .label(curve.system.label())
+                .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], style));
+        }
+        chart
+            .configure_series_labels()
+            .position(SeriesLabelPosition::LowerRight)
             .label_font(("sans-serif", 15))
             .border_style(BLACK)
             .background_style(WHITE.mix(0.8))

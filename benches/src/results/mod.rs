@@ -21,6 +21,8 @@ use crate::text::format_number;
 const BACKGROUND_CPU_WARNING_CORES: f64 = 0.25;
 /// A trial is flagged if the CPU's speed, relative to its median over the run, was outside this range.
 const NORMAL_RELATIVE_CPU_SPEED: std::ops::Range<f64> = 0.75..1.33;
+const LATENCY_CURVE_NOTE: &str = "\nA case's name ends with its offered events per second. *Lag* is the end-to-end latency to a \
+                                  consumer in the same region.\nKafka uses TLS only between its brokers, so it does less work than the others.";
 
 /// The report of one run.
 #[derive(Debug)]
@@ -91,8 +93,9 @@ impl<'a> Report<'a> {
         let mut records = self.results.records.iter();
         let record =
             records.find(|record| record.benchmark_name == row.name && record.case_name == case.name)?;
+        let curve_note = if row.is_latency_curve() { LATENCY_CURVE_NOTE } else { "" };
         Some(format!(
-            "Each trial is measured for {} s after a warm-up, and every system retains {} GiB on each node.",
+            "Each trial is measured for {} s after a warm-up, and every system retains {} GiB on each node.{curve_note}",
             record.measured_secs,
             STEADY_STATE_RETENTION_BYTES >> 30
         ))

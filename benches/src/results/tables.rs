@@ -80,6 +80,7 @@ fn table_metrics(row: &Benchmark) -> Vec<Metric> {
         PeakMemory, ValueByteRate,
     };
     match row.cases[0].workload {
+        _ if row.is_latency_curve() => vec![DeliveryLatencyP99, DeliveryLatencyP50, EventRate, IdleCpu],
         _ if row.cases.iter().any(BenchmarkCase::has_fixed_rate) => {
             vec![AckLatencyP99, AckLatencyP50, DeliveryLatencyP99, DeliveryLatencyP50, IdleCpu, DiskWriteIops]
         }

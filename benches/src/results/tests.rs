@@ -140,6 +140,29 @@ fn headline_prefers_steady_state_and_counts_unsteady_trials() {
 }
 
 #[test]
+fn latency_curve_has_one_line_per_system() {
+    let point = |(case, acked_events_per_sec, p99_micros): (&str, f64, u64)| {
+        let delivery_latency =
+            Some(LatencyQuantiles { p50_micros: 1_000, p99_micros, ..LatencyQuantiles::default() });
+        let outcome = CaseOutcome { acked_events_per_sec, delivery_latency, ..CaseOutcome::default() };
+        record("latency-curve", case, 1, Ok(outcome))
+    };
+    let points = [
+        ("meridian-secure-10000", 10_000.0, 2_000),
+        ("kafka-latency-flush-10000", 10_000.0, 5_000),
+        ("kafka-latency-flush-400000", 150_000.0, 9_000_000),
+    ];
+    let results = results_of(points.map(point).to_vec());
+    let report = Report::new(&results);
+    let text = report.render(None);
+    assert_has_line(&text, "| Kafka, fsync, 400000 | 1 | 9,000 | 1.00 | 150,000 |");
+    assert!(text.contains("Kafka uses TLS only between its brokers"), "{text}");
+    let svg = charts::draw_benchmark_chart(&report.benchmarks[0], &results.records).unwrap();
+    assert!(svg.contains("end-to-end p99") && !svg.contains("JetStream"), "{svg}");
+    assert_eq!(svg.matches("Kafka, fsync").count(), 1, "{svg}");
+}
+
+#[test]
 fn reads_outcomes_without_warm_up_loads() {
     let mut json = serde_json::to_value(CaseOutcome::default()).unwrap();
     for field in ["warm_up_load_events", "warm_up_load_rates"] {

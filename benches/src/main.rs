@@ -66,7 +66,7 @@ const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait for killed servers at exit.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 const DEFAULT_DISK_GB: f64 = 15.0;
-/// A node frees the space of deleted events after about 15 s, so a long load needs room for that much of its writes.
+/// A node frees the space of deleted events after 10 s or more, so a long load needs room for that much of its writes.
 const DEFAULT_STEADY_STATE_DISK_GB: f64 = 50.0;
 
 /// Compares Meridian with NATS JetStream and Apache Kafka.

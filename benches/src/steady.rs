@@ -15,7 +15,7 @@ use crate::text::format_number;
 use crate::warm::{MAX_WARM_UP_LOADS, has_levelled_off};
 
 /// Makes Meridian check retention as often as Kafka does here. At the default of 10 s, a full-speed load would need
-/// about twice the disk space.
+/// much more disk space.
 pub const MERIDIAN_SETTINGS: &str = "\n[storage]\nretention_check_every = \"1s\"\n";
 /// Each warm-up load is measured for the trial's measured period divided by this number: 5 s by default.
 const WARM_UP_LOADS_PER_MEASURED_PERIOD: u32 = 12;

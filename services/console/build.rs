@@ -1,4 +1,4 @@
-//! Embeds the console assets that Vite built, plus a gzip version of each asset that gzip makes smaller.
+//! Embeds the console assets and the manual that Vite built. A file is stored gzipped if that makes it smaller.
 //!
 //! If the assets were not built, embeds a placeholder page that explains how to build them.
 
@@ -33,21 +33,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
         encoder.write_all(&bytes)?;
         let gzip_bytes = encoder.finish()?;
-        fs::write(out_dir.join(format!("{index}")), &bytes)?;
-        let generate_include =
-            |name: String| format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}\"))");
-        let gzip_expression = if gzip_bytes.len() < bytes.len() {
-            fs::write(out_dir.join(format!("{index}.gz")), &gzip_bytes)?;
-            format!("Some({})", generate_include(format!("{index}.gz")))
-        } else {
-            "None".to_owned()
-        };
+        let is_gzipped = gzip_bytes.len() < bytes.len();
+        fs::write(out_dir.join(index.to_string()), if is_gzipped { &gzip_bytes } else { &bytes })?;
         let name = file.strip_prefix(&assets_dir)?.to_str().ok_or("a file's name is not UTF-8")?;
         let (path, hash) = (format!("/{name}"), format!("{:032x}", xxh3_128(&bytes)));
-        let uncompressed_code = generate_include(index.to_string());
+        let content_code = format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{index}\"))");
         writeln!(
             table_code,
-            "EmbeddedAsset {{ path: {path:?}, content_hash: {hash:?}, uncompressed_content: {uncompressed_code}, gzipped_content: {gzip_expression} }},"
+            "EmbeddedAsset {{ path: {path:?}, content_hash: {hash:?}, content: {content_code}, is_gzipped: {is_gzipped} }},"
         )?;
     }
     fs::write(out_dir.join("files.rs"), table_code + "]")?;

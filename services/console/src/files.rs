@@ -1,9 +1,14 @@
-//! Serves the embedded console assets, with gzip and ETag support.
+//! Serves the embedded console assets and the manual, with gzip and ETag support.
+
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use flate2::read::GzDecoder;
 use http::header::{
     ACCEPT, ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
-    IF_NONE_MATCH, REFERRER_POLICY, VARY, X_CONTENT_TYPE_OPTIONS,
+    IF_NONE_MATCH, LOCATION, REFERRER_POLICY, VARY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
@@ -24,6 +29,7 @@ pub const PAGE_HEADERS: [(HeaderName, HeaderValue); 4] = [
 const INDEX_PATH: &str = "/index.html";
 /// Path prefix of the assets whose file names contain a content hash from Vite.
 const HASHED_ASSETS_PREFIX: &str = "/assets/";
+const MANUAL_PREFIX: &str = "/docs/";
 
 /// An embedded console asset.
 #[derive(Debug)]
@@ -31,19 +37,32 @@ struct EmbeddedAsset {
     path: &'static str,
     /// Content hash, used as the ETag.
     content_hash: &'static str,
-    uncompressed_content: &'static [u8],
-    /// Compressed content, or `None` if gzip does not make the file smaller.
-    gzipped_content: Option<&'static [u8]>,
+    content: &'static [u8],
+    /// Whether `content` is compressed, which it is unless gzip does not make the file smaller.
+    is_gzipped: bool,
 }
 
 static EMBEDDED_ASSETS: &[EmbeddedAsset] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
 /// Returns the response to a GET request for `path`.
 pub fn serve_page(path: &str, headers: &HeaderMap) -> Response<Bytes> {
-    let mut response = find_asset(EMBEDDED_ASSETS, path, headers)
-        .map_or_else(not_found_response, |file| file.respond(headers));
+    let mut response = match find_manual_redirect(EMBEDDED_ASSETS, path) {
+        Some(location) => redirect_response(location),
+        None => find_asset(EMBEDDED_ASSETS, path, headers)
+            .map_or_else(not_found_response, |file| file.respond(headers)),
+    };
     response.headers_mut().extend(PAGE_HEADERS);
     response
+}
+
+/// Returns the page of the manual that `path` names by its directory or its Markdown source. Alerts and error messages
+/// use the latter, as in `docs/operate/runbook.md`.
+fn find_manual_redirect(files: &[EmbeddedAsset], path: &str) -> Option<&'static str> {
+    let stem = path.strip_suffix("/README.md").or_else(|| path.strip_suffix(".md")).unwrap_or(path);
+    let stem = stem.trim_end_matches('/');
+    files.iter().map(|file| file.path).find(|page| {
+        page.starts_with(MANUAL_PREFIX) && matches!(page.strip_prefix(stem), Some(".html" | "/index.html"))
+    })
 }
 
 /// Returns the asset at `path`. Client-side routes have no asset of their own and fall back to `index.html`.
@@ -63,6 +82,13 @@ fn find_asset(
     })
 }
 
+fn redirect_response(location: &'static str) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::new());
+    *response.status_mut() = StatusCode::FOUND;
+    response.headers_mut().extend(HeaderValue::try_from(location).map(|location| (LOCATION, location)));
+    response
+}
+
 fn not_found_response() -> Response<Bytes> {
     let mut response = Response::new(Bytes::from_static(b"file not found\n"));
     *response.status_mut() = StatusCode::NOT_FOUND;
@@ -72,13 +98,19 @@ fn not_found_response() -> Response<Bytes> {
 
 impl EmbeddedAsset {
     fn respond(&self, headers: &HeaderMap) -> Response<Bytes> {
-        let gzip_body = self.gzipped_content.filter(|_| accepts_gzip(headers));
+        let sends_gzip = self.is_gzipped && accepts_gzip(headers);
         // Give the gzip version its own ETag, because its bytes differ.
-        let etag = format!("\"{}{}\"", self.content_hash, if gzip_body.is_some() { "-gzip" } else { "" });
+        let etag = format!("\"{}{}\"", self.content_hash, if sends_gzip { "-gzip" } else { "" });
         let is_cached_by_client =
             header_values(headers, IF_NONE_MATCH).any(|tag| tag.trim_start_matches("W/") == etag);
-        let body = if is_cached_by_client { &[][..] } else { gzip_body.unwrap_or(self.uncompressed_content) };
-        let mut response = Response::new(Bytes::from_static(body));
+        let body = if is_cached_by_client {
+            Bytes::new()
+        } else if self.is_gzipped && !sends_gzip {
+            self.decompressed_content()
+        } else {
+            Bytes::from_static(self.content)
+        };
+        let mut response = Response::new(body);
         let cache_control = if self.path.starts_with(HASHED_ASSETS_PREFIX) {
             "public, max-age=31536000, immutable"
         } else {
@@ -93,8 +125,25 @@ impl EmbeddedAsset {
             return response;
         }
         response_headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.media_type()));
-        response_headers.extend(gzip_body.map(|_| (CONTENT_ENCODING, HeaderValue::from_static("gzip"))));
+        if sends_gzip {
+            response_headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
         response
+    }
+
+    /// Decompresses the content for a client that does not accept gzip. The result is cached, because these requests
+    /// need no authentication and the manual's search index has several megabytes.
+    fn decompressed_content(&self) -> Bytes {
+        static CONTENT_BY_HASH: Mutex<BTreeMap<&str, Bytes>> = Mutex::new(BTreeMap::new());
+        let mut cache = CONTENT_BY_HASH.lock().unwrap_or_else(PoisonError::into_inner);
+        let decompress = || {
+            let mut content = Vec::new();
+            GzDecoder::new(self.content)
+                .read_to_end(&mut content)
+                .expect("the build script writes valid gzip");
+            Bytes::from(content)
+        };
+        cache.entry(self.content_hash).or_insert_with(decompress).clone()
     }
 
     fn media_type(&self) -> &'static str {
@@ -131,19 +180,18 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
 mod tests {
     use super::*;
 
+    /// `let a = 1`, compressed.
+    const GZIPPED_SCRIPT: &[u8] = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xcb\x49\x2d\x51\x48\
+        \x54\xb0\x55\x30\x04\x00\x57\x9a\x57\x37\x09\x00\x00\x00";
+
     static TEST_FILES: &[EmbeddedAsset] = &[
         EmbeddedAsset {
             path: "/assets/app-1.js",
             content_hash: "abc",
-            uncompressed_content: b"let a = 1",
-            gzipped_content: Some(b"zipped"),
+            content: GZIPPED_SCRIPT,
+            is_gzipped: true,
         },
-        EmbeddedAsset {
-            path: "/index.html",
-            content_hash: "def",
-            uncompressed_content: b"<html>",
-            gzipped_content: None,
-        },
+        EmbeddedAsset { path: "/index.html", content_hash: "def", content: b"<html>", is_gzipped: false },
     ];
 
     fn headers(headers: &[(HeaderName, &str)]) -> HeaderMap {
@@ -167,11 +215,33 @@ mod tests {
     }
 
     #[test]
+    fn manual_sources_and_directories_redirect_to_pages() {
+        let files =
+            ["/index.html", "/docs/index.html", "/docs/internals/index.html", "/docs/operate/runbook.html"]
+                .map(|path| EmbeddedAsset { path, content_hash: "", content: b"", is_gzipped: false });
+        for (path, location) in [
+            ("/docs", Some("/docs/index.html")),
+            ("/docs/", Some("/docs/index.html")),
+            ("/docs/README.md", Some("/docs/index.html")),
+            ("/docs/internals/", Some("/docs/internals/index.html")),
+            ("/docs/operate/runbook.md", Some("/docs/operate/runbook.html")),
+            ("/docs/operate/runbook.html", None),
+            ("/docs/operate/missing", None),
+            ("/", None),
+        ] {
+            assert_eq!(find_manual_redirect(&files, path), location, "{path}");
+        }
+        let response = redirect_response("/docs/index.html");
+        assert_eq!(response.status(), StatusCode::FOUND);
+        assert_eq!(response.headers()[LOCATION], "/docs/index.html");
+    }
+
+    #[test]
     fn negotiates_encoding_and_honours_etag() {
         let script_asset = &TEST_FILES[0];
         for (accept_header, encoding, body) in [
-            ("gzip, br", Some("gzip"), &b"zipped"[..]),
-            ("br;q=1.0, gzip;q=0.8", Some("gzip"), b"zipped"),
+            ("gzip, br", Some("gzip"), GZIPPED_SCRIPT),
+            ("br;q=1.0, gzip;q=0.8", Some("gzip"), GZIPPED_SCRIPT),
             ("gzip;q=0", None, b"let a = 1"),
             ("br", None, b"let a = 1"),
         ] {

@@ -1,4 +1,4 @@
-//! Serves the web console's static assets and rejects cross-site requests.
+//! Serves the web console's static assets and the manual, and rejects cross-site requests.
 //!
 //! This crate looks only at a request's path and headers. It knows nothing about API calls or principals.
 

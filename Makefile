@@ -71,7 +71,7 @@ bench-full: release ## Runs all benchmarks, which takes about an hour. Resumes a
 	cargo run --locked --release -p meridian-benches -- --full
 
 package: release ## Builds a .deb, a tarball and the debug symbols in dist/.
-	@infra/console.sh
+	@infra/console.sh release
 	@infra/package/package.sh "$(CARGO_TARGET_DIR)/release/meridian" dist
 
 image: package ## Builds the packages and the OCI images of the node and the operator, without a container engine.

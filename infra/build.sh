@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 : "${CARGO_TARGET_DIR:?not set; run make build or make release}"
 
 infra/setup.sh
-infra/console.sh || echo 'build: the web console could not be built; continuing without it' >&2
+infra/console.sh "${1:-}" || echo 'build: the web console could not be built; continuing without it' >&2
 if [[ "${1:-}" == release ]]; then
     folder=release
     infra/rocksdb.sh

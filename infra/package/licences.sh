@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Prints the licences of the libraries that are compiled into the binary: the list of libraries, each distinct licence text, and then the
-# licences of the invoice font and of the web console. `licences.sh meridian-operator` prints those of the operator.
+# licences of the invoice font, the web console and the manual. `licences.sh meridian-operator` prints those of the operator.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 package=${1:-meridian-cli}
@@ -34,3 +34,6 @@ cat services/billing/invoice/font/LICENSE
 
 printf '\n%s\n' "$(printf '=%.0s' {1..100})"
 cat services/console/web/dist/licences.txt
+
+printf '\n%s\n' "$(printf '=%.0s' {1..100})"
+cat services/console/web/dist/docs/licences.txt

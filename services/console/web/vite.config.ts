@@ -1,13 +1,13 @@
 import react from '@vitejs/plugin-react';
 import { defineConfig } from 'vitest/config';
+import { manual } from './build/manual/site.ts';
 import { reasons } from './build/reasons.ts';
-import { runbook } from './build/runbook.ts';
 
 // The admin listener of a node, for `npm run dev`.
 const node = process.env.MERIDIAN_ADMIN ?? 'http://127.0.0.1:7601';
 
 export default defineConfig({
-  plugins: [react(), reasons(), runbook()],
+  plugins: [react(), reasons(), manual()],
   build: {
     // The first that know light-dark().
     target: ['chrome123', 'edge123', 'firefox120', 'safari17.5'],
@@ -24,7 +24,7 @@ export default defineConfig({
   },
   server: {
     host: '127.0.0.1',
-    proxy: { '/session': node, '/meridian.v1.': node },
+    proxy: { '/session': node, '/meridian.v1.': node, '/docs': node },
   },
   test: { include: ['src/**/*.test.ts', 'src/**/*.test.tsx', 'build/**/*.test.ts'] },
 });

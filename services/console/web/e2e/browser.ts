@@ -3,7 +3,7 @@
 import { accessSync, constants, existsSync, mkdirSync, readFileSync } from 'node:fs';
 import { delimiter, join } from 'node:path';
 import axe from 'axe-core';
-import { type Browser, type BrowserContext, chromium, type Page } from 'playwright-core';
+import { type Browser, type BrowserContext, chromium, type Locator, type Page } from 'playwright-core';
 
 const CHROMIUM_NAMES = ['chromium', 'chromium-browser', 'google-chrome', 'google-chrome-stable'];
 const SCREENSHOT_DIR = join(import.meta.dirname, 'pictures');
@@ -41,7 +41,7 @@ function findChromium(): string {
 
 export interface WatchedPage {
   page: Page;
-  /** Errors logged to the browser console, including Content-Security-Policy violations. */
+  /** Errors that the page and its new tabs logged to the browser console, including Content-Security-Policy violations. */
   errors: string[];
 }
 
@@ -69,23 +69,33 @@ export async function open(
   context.setDefaultTimeout(90_000);
   const page = await context.newPage();
   const errors: string[] = [];
-  page.on('console', (message) => {
+  context.on('console', (message) => {
     if (message.type() === 'error') errors.push(message.text());
   });
-  page.on('pageerror', (error) => errors.push(String(error)));
+  context.on('weberror', (error) => errors.push(String(error.error())));
   await page.goto(address);
   return { page, errors };
+}
+
+/** Clicks a link that opens a new tab, and returns that tab once it has loaded. */
+export async function openInNewTab(link: Locator): Promise<Page> {
+  const [tab] = await Promise.all([link.page().context().waitForEvent('page'), link.click()]);
+  await tab.waitForLoadState();
+  return tab;
 }
 
 /** Serves the built pages from a directory, with the node's Content-Security-Policy header. */
 async function replacePages(context: BrowserContext, directory: string): Promise<void> {
   await context.route('**/*', async (route) => {
-    const file = join(directory, new URL(route.request().url()).pathname);
-    if (route.request().isNavigationRequest()) {
+    const { pathname } = new URL(route.request().url());
+    const file = join(directory, pathname);
+    const isManual = pathname.startsWith('/docs/');
+    if (isManual && !existsSync(file)) await route.continue();
+    else if (route.request().isNavigationRequest()) {
       const response = await route.fetch();
       const policy = response.headers()['content-security-policy'] ?? '';
       const headers = { 'content-type': 'text/html', 'content-security-policy': policy };
-      await route.fulfill({ body: readFileSync(join(directory, 'index.html')), headers });
+      await route.fulfill({ body: readFileSync(isManual ? file : join(directory, 'index.html')), headers });
     } else if (existsSync(file)) await route.fulfill({ path: file });
     else await route.continue();
   });

@@ -1,8 +1,8 @@
-// Browser tests of the frame: the global search, the tenant switcher, the breadcrumbs and the drawer.
+// Browser tests of the frame: the global search, the tenant switcher, the breadcrumbs, the drawer and the manual.
 
 import type { Browser } from 'playwright-core';
 import { afterAll, beforeAll, expect, test } from 'vitest';
-import { a11yViolations, launch, open, screenshot } from './browser';
+import { a11yViolations, launch, open, openInNewTab, screenshot } from './browser';
 import { TestCluster } from './test-cluster';
 
 let browser: Browser;
@@ -94,5 +94,22 @@ test('a narrow screen has a drawer, which closes after navigation', async () => 
   await drawer.getByRole('link', { name: 'us', exact: true }).click();
   await page.getByRole('heading', { name: 'Region us' }).waitFor();
   expect(await drawer.count()).toBe(0);
+  expect(errors).toEqual([]);
+});
+
+test("the manual opens from the sidebar, has a search, and resolves an alert's runbook_url", async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/streams`);
+  const origins = new Set<string>();
+  page.context().on('request', (request) => origins.add(new URL(request.url()).origin));
+  const manual = await openInNewTab(page.getByRole('link', { name: 'Manual' }));
+  await manual.getByRole('button', { name: 'Toggle Searchbar' }).click();
+  await manual.getByRole('searchbox').pressSequentially('MeridianWouldLose');
+  await manual.getByRole('link', { name: /Runbook » MeridianWouldLose$/ }).click();
+  await manual.waitForURL(/\/docs\/operate\/runbook\.html.*#meridianwouldlose$/);
+
+  await manual.goto(`${cluster.console}/docs/operate/runbook.md#meridianregionoutofreach`);
+  expect(await manual.locator(':target').textContent()).toBe('MeridianRegionOutOfReach');
+  await screenshot(manual, 'manual');
+  expect([...origins]).toEqual([new URL(cluster.console).origin]);
   expect(errors).toEqual([]);
 });

@@ -2,7 +2,7 @@
 
 import type { Browser } from 'playwright-core';
 import { afterAll, afterEach, beforeAll, expect, test } from 'vitest';
-import { a11yViolations, launch, open, screenshot } from './browser';
+import { a11yViolations, launch, open, openInNewTab, screenshot } from './browser';
 import { TestCluster } from './test-cluster';
 
 let browser: Browser;
@@ -101,12 +101,9 @@ test('shows a failed region as unreachable in its card and its links, with the r
   await page.getByText(/^Statistics are incomplete: ap-1 and ap-2 in ap did not report/).waitFor();
   await screenshot(page, 'world-without-ap');
   expect(await a11yViolations(page)).toEqual([]);
-  await page.getByRole('link', { name: 'Runbook: Region ap is unreachable' }).click();
-  const runbook = page.getByRole('dialog', { name: 'Runbook: MeridianRegionOutOfReach' });
-  await runbook.getByText(/^Check the region's own nodes first/).waitFor();
-  await screenshot(page, 'runbook');
-  await page.keyboard.press('Escape');
-  await runbook.waitFor({ state: 'detached' });
+  const runbook = await openInNewTab(page.getByRole('link', { name: 'Runbook: Region ap is unreachable' }));
+  expect(await runbook.locator(':target').textContent()).toBe('MeridianRegionOutOfReach');
+  await runbook.close();
   await page.getByRole('link', { name: /^us to ap/ }).click();
   const link = page.getByRole('dialog', { name: 'Replication from us to ap' });
   await link.getByRole('button', { name: '24 h' }).click();

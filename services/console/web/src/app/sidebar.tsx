@@ -1,7 +1,16 @@
 // The sidebar: navigation, the tenant switcher and the current user.
 
 import { Link, useSearch } from '@tanstack/react-router';
-import { ChevronDown, ChevronRight, CreditCard, Globe, LockKeyhole, type LucideIcon } from 'lucide-react';
+import {
+  BookOpen,
+  ChevronDown,
+  ChevronRight,
+  CreditCard,
+  ExternalLink,
+  Globe,
+  LockKeyhole,
+  type LucideIcon,
+} from 'lucide-react';
 import type { ReactNode } from 'react';
 import { useRpcQuery } from '../api/calls';
 import { useHasPermission } from '../api/permissions';
@@ -13,6 +22,7 @@ import { useTenant } from '../streams/tenants';
 import { Icon } from '../ui/icon';
 import type { Tone } from '../ui/status-badge';
 import { Brand } from './brand';
+import { MANUAL_URL } from './manual';
 import type { PageEntry, Section } from './pages';
 import styles from './shell.module.css';
 import { TenantSelect } from './tenant-select';
@@ -72,6 +82,12 @@ export function Sidebar({ onLogout, onClose }: SidebarProps) {
         <Submenu name="Access" to="/access" icon={LockKeyhole} isOpen={current?.section === 'Access'}>
           {links('Access')}
         </Submenu>
+        <p className={styles.heading}>Help</p>
+        <a href={MANUAL_URL} target="_blank" rel="noreferrer" className={styles.item}>
+          <BookOpen className="icon" />
+          Manual
+          <ExternalLink className="icon to-end" />
+        </a>
       </nav>
       <div className={styles.footer}>
         <UserMenu onLogout={onLogout} />

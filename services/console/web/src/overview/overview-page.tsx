@@ -34,11 +34,10 @@ const route = getRouteApi('/');
 const AddRegionDialog = lazy(() => import('./add-region-dialog'));
 const AddShardsDialog = lazy(() => import('./add-shards-dialog'));
 const LinkDialog = lazy(() => import('./link-dialog'));
-const RunbookDialog = lazy(() => import('./runbook-dialog'));
 
 /** Shows current problems, each region's data at risk, the top consumers and streams, replication between regions and recent changes. */
 export function OverviewPage() {
-  const { link, runbook, focus, do: action } = route.useSearch();
+  const { link, focus, do: action } = route.useSearch();
   const navigate = route.useNavigate();
   const overview = useOverview();
   const nameOf = useNodeNames();
@@ -56,7 +55,7 @@ export function OverviewPage() {
   const stalled = useLaggingGroups(tenant, GroupHealth.STALLED).data;
   const change = (to: OverviewSearch, replace = false) =>
     void navigate({ search: (before) => ({ ...before, ...to }), replace, resetScroll: false });
-  const close = () => change({ link: undefined, runbook: undefined, do: undefined });
+  const close = () => change({ link: undefined, do: undefined });
   // A key that is limited to some streams cannot view the overview.
   if (usePermission('view') === false) return <Navigate to="/streams" replace />;
   if (data === undefined) {
@@ -130,7 +129,6 @@ export function OverviewPage() {
       <Suspense>
         {action === 'add-region' && <AddRegionDialog onClose={close} />}
         {action === 'add-shards' && <AddShardsDialog onClose={close} />}
-        {runbook !== undefined && <RunbookDialog alert={runbook} onClose={close} />}
       </Suspense>
       {visible !== undefined && (
         <Suspense>

@@ -2,6 +2,7 @@
 
 import { Link } from '@tanstack/react-router';
 import { useState } from 'react';
+import { runbookUrl } from '../app/manual';
 import { pluralise } from '../text/format';
 import { Icon } from '../ui/icon';
 import { Panel } from '../ui/page';
@@ -40,15 +41,14 @@ export function ProblemsPanel({ problems }: { problems: readonly Problem[] }) {
             </div>
             <span className={styles.links}>
               <DetailsLink problem={problem} />
-              <Link
-                from="/"
-                to="/"
-                search={(before) => ({ ...before, runbook: problem.alert })}
-                resetScroll={false}
+              <a
+                href={runbookUrl(problem.alert)}
+                target="_blank"
+                rel="noreferrer"
                 aria-label={`Runbook: ${problem.title}`}
               >
                 Runbook
-              </Link>
+              </a>
             </span>
           </li>
         ))}

@@ -1,4 +1,4 @@
-import { RUNBOOK } from 'virtual:runbook';
+import { readFileSync } from 'node:fs';
 import { create, type MessageInitShape } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import { numberedName } from '../cluster/node-names';
@@ -12,6 +12,7 @@ import { StalledTransaction_State } from '../gen/meridian/v1/common_pb';
 import { GroupHealth, ListGroupStatsResponseSchema } from '../gen/meridian/v1/stats_pb';
 import { clusterHealth, findProblems, type ProblemInputs } from './problems';
 
+const RUNBOOK = readFileSync(new URL('../../../../../docs/operate/runbook.md', import.meta.url), 'utf8');
 const US = { name: 'us', ageMs: 0n, atRisk: {} };
 const EU = { ...US, name: 'eu' };
 const LINK = { origin: 'us', region: 'eu', reportedBy: 'eu', state: WorldLink_State.LIVE };
@@ -20,7 +21,7 @@ function check(status: MessageInitShape<typeof GetWorldResponseSchema>, more: Pa
   const cluster = create(GetWorldResponseSchema, status);
   const inputs = { cluster, retained: new Map(), joining: [], nameOf: numberedName, ...more };
   const problems = findProblems(inputs);
-  for (const { alert } of problems) expect(Object.keys(RUNBOOK)).toContain(alert);
+  for (const { alert } of problems) expect(RUNBOOK).toContain(`\n## ${alert}\n`);
   return { problems, alerts: problems.map(({ alert }) => alert), health: clusterHealth(inputs, problems) };
 }
 

@@ -5,8 +5,6 @@ import { enumParam, textParam } from '../text/search-params';
 export interface OverviewSearch {
   /** The link whose history is shown, as `ORIGIN/REGION`. */
   link?: string | undefined;
-  /** The alert whose runbook entry is shown. */
-  runbook?: string | undefined;
   /** The region whose links have labels in the topology of a large cluster. */
   focus?: string | undefined;
   /** The open dialog. */
@@ -18,7 +16,6 @@ export const overviewRoute = createRoute({
   path: '/',
   validateSearch: (search: Record<string, unknown>): OverviewSearch => ({
     link: textParam(search.link),
-    runbook: textParam(search.runbook),
     focus: textParam(search.focus),
     do: enumParam(search.do, ['add-region', 'add-shards']),
   }),

@@ -34,6 +34,11 @@ pub struct AuthSection {
     /// permissions granted to them. Defaults to true if any listener except the admin listener has a non-loopback
     /// address, unless `listen.insecure_non_loopback` is set.
     pub required: bool,
+    /// Whether `/metrics` and `/raft` need an API key even if the admin listener has a loopback address. Set it to true
+    /// if a reverse proxy forwards to that listener. If unset, they need no key there, and `meridian check` warns. It
+    /// has no effect unless `required` is true.
+    #[schemars(example = true)]
+    pub required_for_local_metrics: Option<bool>,
     /// Single sign-on: the OpenID Connect providers whose JWT access tokens are accepted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub oidc: Vec<OidcEntry>,

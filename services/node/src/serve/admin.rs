@@ -1,7 +1,7 @@
 //! The admin listener: health and readiness checks, metrics, test switches and the console.
 //!
-//! If the listener is on a non-loopback address and authentication is required, metrics need an API key. The console
-//! has its own login.
+//! If authentication is required, metrics need an API key, unless the listener is on a loopback address and
+//! `auth.required_for_local_metrics` is off. The console has its own login.
 //!
 //! The listener runs from startup until the node has drained, and reports ready from when the node serves clients
 //! until it begins to stop. If it fails the node stops, because it could no longer be monitored.
@@ -49,7 +49,8 @@ pub(super) fn serve(
     close_token: CancellationToken,
 ) -> JoinHandle<io::Result<()>> {
     let serving_slot = &services.api_services_slot;
-    let is_exposed = !node.config.listen.admin.ip().is_loopback();
+    let is_exposed = !node.config.listen.admin.ip().is_loopback()
+        || node.config.auth.required_for_local_metrics == Some(true);
     let admin = AdminListenerState {
         api_services_slot: serving_slot.clone(),
         join_wait_reason: services.join_wait_reason.clone(),

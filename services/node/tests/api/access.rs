@@ -449,6 +449,27 @@ pub async fn http_get(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loopback_admin_listener_requires_key_only_if_configured() {
+    for (setting, expected) in [(None, 200), (Some(true), 401)] {
+        let node = TestNode::start_with(|config| {
+            config.auth.required = true;
+            config.auth.required_for_local_metrics = setting;
+        })
+        .await;
+        let owner_key = read_owner_key(&node);
+        for (path, key, expected) in [
+            ("/healthz", None, 200),
+            ("/metrics", None, expected),
+            ("/raft", None, expected),
+            ("/metrics", Some(owner_key.as_str()), 200),
+        ] {
+            let stream = TcpStream::connect(node.config.listen.admin).await.unwrap();
+            assert_eq!(http_get(stream, path, key).await.0, expected, "{setting:?} {path}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exposed_admin_listener_requires_key_except_for_health() {
     let node = TestNode::start_with(|config| {
         config.auth.required = true;

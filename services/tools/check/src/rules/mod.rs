@@ -4,6 +4,7 @@
 //! Each submodule contains related checks and defines their thresholds at the top.
 
 mod access;
+mod authentication;
 mod clocks;
 mod compaction;
 mod disks;
@@ -47,6 +48,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         processes::check_memory,
         access::check_certificates,
         access::check_listeners,
+        authentication::check_defaults,
         settings::check_versions,
         settings::check_settings,
         silent_loss::check_data_loss,

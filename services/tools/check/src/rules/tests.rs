@@ -42,7 +42,9 @@ fn secure_settings(id: u32, region: &str) -> NodeConfig {
          [tls]\nclient_cert = \"a\"\nclient_key = \"b\"\npeer_cert = \"c\"\npeer_key = \"d\"\npeer_ca = \"e\"\n",
         regions.join(", ")
     );
-    NodeConfig::parse(Path::new("node.toml"), &config_toml).unwrap()
+    let mut settings = NodeConfig::parse(Path::new("node.toml"), &config_toml).unwrap();
+    settings.auth.required_for_local_metrics = Some(true);
+    settings
 }
 
 fn healthy_node(id: u32, region: &str) -> NodeDiagnostics {
@@ -218,6 +220,11 @@ fn enable_kafka(facts: &mut ClusterDiagnostics) {
 
 const CASES: &[TestCase] = &[
     (|_| {}, &[]),
+    (
+        |facts| settings_mut(facts, 0).auth.required_for_local_metrics = None,
+        &[(Check::Access, Warning, "", "/metrics and /raft need no API key")],
+    ),
+    (|facts| settings_mut(facts, 0).auth.required_for_local_metrics = Some(false), &[]),
     (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
     (
         |facts| {

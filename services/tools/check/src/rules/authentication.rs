@@ -1,0 +1,39 @@
+//! Checks for authentication defaults that can give unintended access. These are only warnings, so an upgrade does not
+//! change the exit code.
+
+use meridian_node::config::NodeConfig;
+
+use super::super::facts::ClusterDiagnostics;
+use super::super::finding::{Check, Finding, Verdict};
+
+/// A setting whose default is unsafe in some deployments. Any explicit value ends the warning.
+struct RiskyDefault {
+    applies: fn(&NodeConfig) -> bool,
+    risk: &'static str,
+    advice: &'static str,
+    manual_link: &'static str,
+}
+
+const RISKY_DEFAULTS: &[RiskyDefault] = &[RiskyDefault {
+    applies: |settings| {
+        settings.listen.admin.ip().is_loopback() && settings.auth.required_for_local_metrics.is_none()
+    },
+    risk: "/metrics and /raft need no API key, so a reverse proxy on the same machine can expose them",
+    advice: "Set auth.required_for_local_metrics = true and give scrapers a key, or set it to false if no proxy \
+             forwards these paths",
+    manual_link: "docs/operate/console.md#run-behind-a-reverse-proxy",
+}];
+
+pub fn check_defaults(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let findings = RISKY_DEFAULTS.iter().filter_map(|default| {
+        let is_affected = |settings: &NodeConfig| settings.auth.required && (default.applies)(settings);
+        let nodes = facts.nodes.iter().filter(|node| node.settings().is_some_and(is_affected));
+        let nodes: Vec<u32> = nodes.map(|node| node.topology_entry.id).collect();
+        (!nodes.is_empty()).then(|| {
+            let message = format!("{} (nodes: {})", default.risk, facts.node_names.format_node_list(&nodes));
+            Finding::new(Check::Access, Verdict::Warning, message)
+                .with_advice(default.advice, default.manual_link)
+        })
+    });
+    findings.collect()
+}

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use meridian_access::{ScramProof, ScramServerSignature};
+use meridian_access::{CertificateIdentity, ScramProof, ScramServerSignature};
 use meridian_batch::Codec;
 use meridian_types::home::StreamHome;
 use meridian_types::{
@@ -23,7 +23,7 @@ pub struct Peer {
     /// The client's socket address.
     pub address: SocketAddr,
     /// The identity in the client's TLS certificate, if it presented one.
-    pub certificate_identity: Option<String>,
+    pub certificate_identity: Option<CertificateIdentity>,
     /// The name of the extra listener that the client connected to, which selects the brokers' addresses.
     pub extra_listener_name: Option<Arc<str>>,
 }

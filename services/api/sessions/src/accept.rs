@@ -4,7 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 
 use futures::{Stream, StreamExt as _};
-use meridian_tls::{CertificateInfo, ServerTls};
+use meridian_access::CertificateIdentity;
+use meridian_gateway::admission::credentials::certificate_identity;
+use meridian_tls::ServerTls;
 
 use meridian_transport::connections::{ClientStream, NewConnection};
 
@@ -14,17 +16,15 @@ pub struct AcceptedConnection {
     pub stream: ClientStream,
     pub peer_addr: SocketAddr,
     /// The identity in the client's certificate, if it presented one.
-    pub certificate_name: Option<String>,
+    pub certificate: Option<CertificateIdentity>,
 }
 
 impl AcceptedConnection {
     fn from_stream(stream: ClientStream) -> Option<Self> {
         let connection = stream.connection();
-        let extract_identity =
-            |names: &CertificateInfo| names.principal().unwrap_or_else(|| names.to_string());
-        let certificate_name =
-            connection.certificate().map(|certificate| extract_identity(certificate.info()));
-        Some(Self { peer_addr: connection.remote_address()?, certificate_name, stream })
+        let certificate =
+            connection.certificate().map(|certificate| certificate_identity(certificate.info()));
+        Some(Self { peer_addr: connection.remote_address()?, certificate, stream })
     }
 }
 
@@ -68,7 +68,7 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"hello").await.unwrap();
         let mut connection = accepted_connections.next().await.unwrap();
-        assert_eq!((connection.peer_addr, connection.certificate_name), (client.local_addr().unwrap(), None));
+        assert_eq!((connection.peer_addr, connection.certificate), (client.local_addr().unwrap(), None));
         let mut buffer = [0; 5];
         connection.stream.read_exact(&mut buffer).await.unwrap();
         assert_eq!(&buffer, b"hello");

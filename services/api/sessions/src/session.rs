@@ -10,7 +10,8 @@ use std::time::Duration;
 use http::HeaderMap;
 use http::uri::PathAndQuery;
 use meridian_access::{
-    AuthorizationSubject as _, Identity, PrincipalName, Resource, ScramProof, ScramServerSignature,
+    AuthorizationSubject as _, CertificateIdentity, Identity, PrincipalName, Resource, ScramProof,
+    ScramServerSignature,
 };
 use meridian_coordination::stored::GroupId;
 use meridian_groups::manager::GroupManager;
@@ -71,14 +72,14 @@ impl ProtocolSessionFactory {
     pub fn authenticate(
         &self,
         peer_addr: SocketAddr,
-        certificate: Option<&str>,
+        certificate: Option<&CertificateIdentity>,
         api_key: Option<&str>,
     ) -> Result<ProtocolSession, ApiError> {
         let login = match (api_key, certificate) {
             _ if !self.group_manager.gateway().config().auth_required => None,
             (Some(api_key), _) => Some(self.group_manager.gateway().log_in(api_key, peer_addr)?),
-            (None, Some(name)) => {
-                Some(self.group_manager.gateway().log_in_with_certificate(name, peer_addr)?)
+            (None, Some(certificate)) => {
+                Some(self.group_manager.gateway().log_in_with_certificate(certificate, peer_addr)?)
             }
             (None, None) => {
                 return Err(self

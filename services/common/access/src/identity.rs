@@ -3,12 +3,23 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use meridian_types::Timestamp;
+
 use crate::{PrincipalKind, PrincipalName};
 
 /// Maximum length of an access token. A token with 500 groups whose names are UUIDs has about 27 KiB.
 pub const MAX_ACCESS_TOKEN_BYTES: usize = 48 * 1024;
 
 static NO_GROUPS: BTreeSet<PrincipalName> = BTreeSet::new();
+
+/// The parts of a verified client certificate that authentication uses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateIdentity {
+    /// The principal that the certificate names, or else a description of its subject.
+    pub name: String,
+    /// Start of the certificate's validity period.
+    pub valid_from: Timestamp,
+}
 
 /// Whether `text` has the form of a JSON Web Token (JWT), as opposed to an API key.
 pub fn looks_like_jwt(text: &str) -> bool {

@@ -24,7 +24,9 @@ pub use denial::AccessDenied;
 pub use grant::{Grant, GrantScopeError, ParseGrantError};
 pub use grants::Grants;
 pub use home_tenant::HomeTenant;
-pub use identity::{AuthorizationSubject, Identity, MAX_ACCESS_TOKEN_BYTES, looks_like_jwt};
+pub use identity::{
+    AuthorizationSubject, CertificateIdentity, Identity, MAX_ACCESS_TOKEN_BYTES, looks_like_jwt,
+};
 pub use key::{ApiKey, ApiKeyAuthError, ApiKeyHash, KeyError, KeyId, StoredApiKey, redact_api_key_secrets};
 pub use name::{PrincipalKind, PrincipalName, PrincipalNameError, shell_word};
 pub use permission::{Permission, Role, UnknownRoleOrPermissionError};

@@ -39,6 +39,11 @@ pub struct AuthSection {
     /// has no effect unless `required` is true.
     #[schemars(example = true)]
     pub required_for_local_metrics: Option<bool>,
+    /// Whether to reject a service account's client certificate if it became valid more than 10 minutes before the
+    /// account was created. A deleted account's certificates then stay invalid if its name is reused. If unset, they
+    /// are accepted, and `meridian check` warns.
+    #[schemars(example = true)]
+    pub reject_older_certificates: Option<bool>,
     /// Single sign-on: the OpenID Connect providers whose JWT access tokens are accepted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub oidc: Vec<OidcEntry>,

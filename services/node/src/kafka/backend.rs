@@ -98,11 +98,11 @@ impl Backend for NodeBackend {
             Credentials::Anonymous => None,
             Credentials::ApiKey(api_key) => Some(api_key.as_str()),
         };
-        let certificate = peer.certificate_identity.as_deref();
+        let certificate = peer.certificate_identity.as_ref();
         match self.0.0.sessions.authenticate(peer.address, certificate, api_key) {
             Ok(session) => Ok(self.authenticated_backend(peer, session)),
             // Replace the gateway's message, because it refers to gRPC metadata, which Kafka clients do not have.
-            Err(error) if api_key.or(certificate).is_none() => {
+            Err(error) if api_key.is_none() && certificate.is_none() => {
                 let message = "authentication is required: set sasl.mechanism to PLAIN and use an API key as the \
                  password, or present a client certificate if the listener uses TLS";
                 Err(ApiError::new(error.reason, message))

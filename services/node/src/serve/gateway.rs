@@ -99,6 +99,7 @@ pub(super) fn build_api_services(
             token_verifier: node.token_verifier.clone(),
             login_config: node.config.login_provider().map(|provider| provider.config),
             accepts_client_certificates: node.config.tls.client_ca.is_some(),
+            rejects_older_certificates: node.config.auth.reject_older_certificates == Some(true),
             environment: console_environment(&node.config.console),
         },
     );

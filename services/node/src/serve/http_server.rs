@@ -15,6 +15,8 @@ use axum::serve::{IncomingStream, Listener};
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _};
 use http_body::{Frame, SizeHint};
+use meridian_access::CertificateIdentity;
+use meridian_gateway::admission::credentials::certificate_identity;
 use tokio_util::sync::CancellationToken;
 
 use crate::connection_limit::{AcceptedStream, ConnectionActivity, ConnectionInUseGuard};
@@ -59,7 +61,7 @@ impl Listener for HttpListener {
 pub(super) struct HttpConnection {
     pub remote_address: SocketAddr,
     /// The identity in the client's certificate, if it presented one.
-    pub client_certificate_name: Option<String>,
+    pub client_certificate: Option<CertificateIdentity>,
     activity: ConnectionActivity,
 }
 
@@ -68,8 +70,7 @@ impl Connected<IncomingStream<'_, HttpListener>> for HttpConnection {
         let names = stream.io().certificate().map(|certificate| certificate.info());
         Self {
             remote_address: *stream.remote_addr(),
-            client_certificate_name: names
-                .map(|names| names.principal().unwrap_or_else(|| names.to_string())),
+            client_certificate: names.map(certificate_identity),
             activity: stream.io().get_ref().activity().clone(),
         }
     }

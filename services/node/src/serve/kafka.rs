@@ -74,11 +74,11 @@ pub(super) fn serve(
     let incoming = accept_connections(listeners, "kafka", slots, &node.metrics);
     let incoming =
         handshake_futures(incoming, node.tls.client_listener_tls.clone()).map(|handshake| async move {
-            let AcceptedConnection { stream, peer_addr, certificate_name } = handshake.await?;
+            let AcceptedConnection { stream, peer_addr, certificate } = handshake.await?;
             let extra_listener_name = stream.connection().extra_listener_name().cloned();
             Some((
                 stream,
-                Peer { address: peer_addr, certificate_identity: certificate_name, extra_listener_name },
+                Peer { address: peer_addr, certificate_identity: certificate, extra_listener_name },
             ))
         });
     tokio::spawn(async move {

@@ -96,7 +96,7 @@ async fn handle_request(
         return forbidden_response("cross-site requests are not allowed");
     }
     let authenticate = |api_key: Option<String>| {
-        let certificate = connection.client_certificate_name.as_deref();
+        let certificate = connection.client_certificate.as_ref();
         match registry.sessions.authenticate(connection.remote_address, certificate, api_key.as_deref()) {
             Ok(session) => Ok(RegistrySession(session)),
             // Replace the default message, because its advice is for gRPC clients.

@@ -134,6 +134,43 @@ async fn extra_listener_shares_certificate_and_authentication() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificate_older_than_its_account_is_rejected_only_if_configured() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let certificates = TestCertificates::new();
+    let subject = CertificateSubject::Service("billing".into());
+    let current = ValidityPeriod::from_now_for(HOUR);
+    let older = ValidityPeriod { not_before: SystemTime::now() - HOUR, ..current };
+    for (setting, accepts_older) in [(None, true), (Some(true), false)] {
+        let node = TestNode::start_with(|config| {
+            certificates.configure(config);
+            crate::schema_registry::add_registry_listener(config);
+            config.auth.reject_older_certificates = setting;
+        })
+        .await;
+        create_service_account(&owner_admin(&node), "billing", &[("consumer", "default/orders")]).await;
+        for (validity, is_accepted) in [(current, true), (older, accepts_older)] {
+            let certificate = certificates.authority.issue(&subject, validity).unwrap();
+            let channel = tls_channel(&certificates.client_tls(Some(&certificate)), &node);
+            match who_am_i(&channel, None).await.map_err(api_error) {
+                Ok(_) => assert!(is_accepted, "{setting:?}"),
+                Err(error) => assert!(!is_accepted && error.message.contains("is older than"), "{error}"),
+            }
+
+            // The schema registry logs in as the Kafka listener does.
+            let tcp = TcpStream::connect(node.config.listen.schema_registry.unwrap()).await.unwrap();
+            let tls = certificates.client_tls(Some(&certificate)).for_http1();
+            let mut stream = tls.connect(tcp, &ServerIdentity::Host("127.0.0.1".to_owned())).await.unwrap();
+            stream.write_all(b"GET /subjects HTTP/1.1\r\nhost: node\r\n\r\n").await.unwrap();
+            stream.flush().await.unwrap();
+            let mut status_line = [0; 12];
+            stream.read_exact(&mut status_line).await.unwrap();
+            assert_eq!(&status_line, if is_accepted { b"HTTP/1.1 200" } else { b"HTTP/1.1 401" });
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn certificate_identifies_caller_unless_key_is_sent() {
     let certificates = TestCertificates::new();
     let node = TestNode::start_with(|config| certificates.configure(config)).await;

@@ -145,7 +145,8 @@ impl AccessApi {
         let (key, token) =
             (authentication.api_key_id().and_then(|id| state.access().key(id)), authentication.token());
         let certificate = caller.connection.as_ref().and_then(Connection::certificate);
-        let certificate = certificate.filter(|_| authentication.method == AuthMethod::Certificate);
+        let certificate =
+            certificate.filter(|_| matches!(authentication.method, AuthMethod::Certificate { .. }));
         v1::WhoAmIResponse {
             principal: authentication.principal().to_string(),
             api_key_id: authentication.api_key_id().map(|id| id.to_string()).unwrap_or_default(),

@@ -1,12 +1,12 @@
 //! Authenticates a caller by the API key or access token of its call or, failing that, by the certificate of its connection.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, Request};
 use meridian_access::{
-    ApiKey, ApiKeyAuthError, KeyError, KeyId, Permission, PrincipalKind, PrincipalName, Resource,
-    looks_like_jwt, shell_word,
+    ApiKey, ApiKeyAuthError, CertificateIdentity, KeyError, KeyId, Permission, PrincipalKind, PrincipalName,
+    Resource, looks_like_jwt, shell_word,
 };
 use meridian_metadata::catalog::{Catalog, FeatureLevel};
 use meridian_oidc::{TokenError, TokenVerifier};
@@ -16,6 +16,10 @@ use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::caller::{AuthMethod, Authentication};
 use meridian_transport::connections::Connection;
+
+/// How long before its service account's creation a certificate may become valid. CAs backdate certificates by a few
+/// minutes to tolerate clock skew.
+const MAX_CERTIFICATE_BACKDATING_MS: u64 = 10 * 60_000;
 
 /// The reason why authentication failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +49,12 @@ pub enum AuthError {
         word = .0.shell_word()
     )]
     UnknownServiceAccount(PrincipalName),
+    /// The certificate may have been issued for a deleted service account with the same name.
+    #[error(
+        "the certificate is older than the service account {0}, and auth.reject_older_certificates is set; issue a \
+         new certificate"
+    )]
+    CertificateOlderThanAccount(PrincipalName),
     /// Nodes of release 0.3 could not tell on whose behalf a call is forwarded to them.
     #[error(
         "the name {0} has characters that nodes of release 0.3 do not accept; upgrade all nodes, then run \
@@ -125,19 +135,32 @@ pub(crate) fn authenticate_bearer(
     Ok(Authentication { identity: principal.into(), method: AuthMethod::ApiKey(key.id()) })
 }
 
-/// Identifies the holder of a client certificate for `principal`.
+/// Extracts the parts of a verified client certificate that authentication uses.
+pub fn certificate_identity(certificate: &CertificateInfo) -> CertificateIdentity {
+    let since_epoch = certificate.not_before.duration_since(UNIX_EPOCH).unwrap_or_default();
+    CertificateIdentity {
+        name: certificate.principal().unwrap_or_else(|| certificate.to_string()),
+        valid_from: Timestamp(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)),
+    }
+}
+
+/// Identifies the holder of a client certificate for `principal`. `valid_from` is the start of the certificate's
+/// validity, or `None` to accept a certificate of any age.
 ///
 /// # Errors
-/// [`AuthError`] if its service account does not exist.
+/// [`AuthError`] if its service account does not exist, or is newer than the certificate.
 pub(crate) fn authenticate_certificate(
     catalog: &Catalog,
     now: Timestamp,
     principal: PrincipalName,
+    valid_from: Option<Timestamp>,
 ) -> Result<Authentication, AuthError> {
+    let account_created_by =
+        valid_from.map(|time| Timestamp(time.0.saturating_add(MAX_CERTIFICATE_BACKDATING_MS)));
     revalidated_authentication(
         catalog,
         now,
-        Authentication { identity: principal.into(), method: AuthMethod::Certificate },
+        Authentication { identity: principal.into(), method: AuthMethod::Certificate { account_created_by } },
     )
 }
 
@@ -167,6 +190,7 @@ pub(crate) fn parse_client_principal(name: &str) -> Result<PrincipalName, AuthEr
 pub(crate) fn authenticate<B>(
     catalog: &Catalog,
     verifier: &TokenVerifier,
+    rejects_older_certificates: bool,
     now: Timestamp,
     request: &Request<B>,
 ) -> Result<Authentication, AuthError> {
@@ -178,7 +202,8 @@ pub(crate) fn authenticate<B>(
     }
     let connection = request.extensions().get::<Connection>();
     let certificate = connection.and_then(Connection::certificate).ok_or(AuthError::MissingCredentials)?;
-    authenticate_certificate(catalog, now, certificate_principal(certificate.info())?)
+    let valid_from = rejects_older_certificates.then(|| certificate_identity(certificate.info()).valid_from);
+    authenticate_certificate(catalog, now, certificate_principal(certificate.info())?, valid_from)
 }
 
 fn revalidated_authentication(
@@ -210,7 +235,14 @@ pub fn revalidate_authentication(
     };
     match &authentication.method {
         AuthMethod::ForwardedByPeer => Ok(()),
-        AuthMethod::Certificate => check_account(),
+        AuthMethod::Certificate { account_created_by } => {
+            match catalog.access().account(authentication.principal()).zip(*account_created_by) {
+                Some((account, limit)) if account.created_at > limit => {
+                    Err(AuthError::CertificateOlderThanAccount(account.name.clone()))
+                }
+                _ => check_account(),
+            }
+        }
         AuthMethod::AccessToken(token) => {
             token.time_left(now).map_err(AuthError::from).and_then(|_| check_account())
         }
@@ -260,7 +292,8 @@ mod tests {
             ("Bearer eyJ9.eyJ9.".to_owned(), "[[auth.oidc]]"),
         ] {
             let request = Request::builder().header(AUTHORIZATION, value).body(()).unwrap();
-            let result = authenticate(&Catalog::default(), &TokenVerifier::default(), Timestamp(1), &request);
+            let result =
+                authenticate(&Catalog::default(), &TokenVerifier::default(), false, Timestamp(1), &request);
             let error = ApiError::from(result.unwrap_err());
             assert_eq!(error.reason, Reason::Unauthenticated);
             assert!(error.message.contains(expected) && !error.message.contains(&key), "{error}");
@@ -270,8 +303,9 @@ mod tests {
 
     #[test]
     fn name_that_older_nodes_cannot_parse_waits_for_the_upgrade() {
-        let log_in =
-            |name: &str| authenticate_certificate(&Catalog::default(), Timestamp(1), name.parse().unwrap());
+        let log_in = |name: &str| {
+            authenticate_certificate(&Catalog::default(), Timestamp(1), name.parse().unwrap(), None)
+        };
         assert!(log_in("user:ada@example.com").is_ok());
         assert!(matches!(log_in("user:auth0|123"), Err(AuthError::NameNeedsUpgrade(_))));
     }

@@ -5,7 +5,9 @@
 use std::net::SocketAddr;
 
 use http::HeaderMap;
-use meridian_access::{ApiKeyAuthError, ScramProof, ScramServerSignature, redact_api_key_secrets};
+use meridian_access::{
+    ApiKeyAuthError, CertificateIdentity, ScramProof, ScramServerSignature, redact_api_key_secrets,
+};
 use meridian_wire::ApiError;
 
 use super::credentials::{AuthError, authenticate_bearer, authenticate_certificate, parse_client_principal};
@@ -61,12 +63,13 @@ impl Gateway {
     /// yet.
     pub fn log_in_with_certificate(
         &self,
-        name: &str,
+        certificate: &CertificateIdentity,
         remote_addr: SocketAddr,
     ) -> Result<Authentication, ApiError> {
-        parse_client_principal(name)
+        let valid_from = self.config().rejects_older_certificates.then_some(certificate.valid_from);
+        parse_client_principal(&certificate.name)
             .and_then(|principal| {
-                authenticate_certificate(&self.catalog().state(), self.clock().now(), principal)
+                authenticate_certificate(&self.catalog().state(), self.clock().now(), principal, valid_from)
             })
             .map_err(|auth_error| self.reject_login(auth_error, remote_addr))
     }

@@ -44,7 +44,9 @@ impl Gateway {
             return Ok(self.on_behalf_of(Caller::Anonymous(connection)));
         }
         let state = self.catalog().state();
-        let authentication = authenticate(&state, &self.config().token_verifier, self.clock().now(), request)
+        let (verifier, rejects_older) =
+            (&self.config().token_verifier, self.config().rejects_older_certificates);
+        let authentication = authenticate(&state, verifier, rejects_older, self.clock().now(), request)
             .map_err(|error| self.authentication_error(error))?;
         if let Some(id) = authentication.api_key_id() {
             record_key_use(self, &state, id);

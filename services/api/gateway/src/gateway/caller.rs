@@ -43,7 +43,10 @@ pub enum AuthMethod {
     /// An access token from an OpenID Connect provider.
     AccessToken(Arc<VerifiedToken>),
     /// The client certificate of the connection.
-    Certificate,
+    Certificate {
+        /// If set, a service account that was created after this time does not accept the certificate.
+        account_created_by: Option<Timestamp>,
+    },
     /// The forwarding node authenticated the caller.
     ForwardedByPeer,
 }

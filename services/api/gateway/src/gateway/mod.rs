@@ -98,6 +98,8 @@ pub struct GatewayConfig {
     pub login_config: Option<LoginConfig>,
     /// Whether clients can authenticate with a certificate.
     pub accepts_client_certificates: bool,
+    /// Whether a certificate is rejected if it is older than its service account.
+    pub rejects_older_certificates: bool,
     /// The name and colour that distinguish this cluster from others, if configured.
     pub environment: Option<EnvironmentBadge>,
 }

@@ -14,15 +14,26 @@ struct RiskyDefault {
     manual_link: &'static str,
 }
 
-const RISKY_DEFAULTS: &[RiskyDefault] = &[RiskyDefault {
-    applies: |settings| {
-        settings.listen.admin.ip().is_loopback() && settings.auth.required_for_local_metrics.is_none()
-    },
-    risk: "/metrics and /raft need no API key, so a reverse proxy on the same machine can expose them",
-    advice: "Set auth.required_for_local_metrics = true and give scrapers a key, or set it to false if no proxy \
+const RISKY_DEFAULTS: &[RiskyDefault] = &[
+    RiskyDefault {
+        applies: |settings| {
+            settings.listen.admin.ip().is_loopback() && settings.auth.required_for_local_metrics.is_none()
+        },
+        risk: "/metrics and /raft need no API key, so a reverse proxy on the same machine can expose them",
+        advice: "Set auth.required_for_local_metrics = true and give scrapers a key, or set it to false if no proxy \
              forwards these paths",
-    manual_link: "docs/operate/console.md#run-behind-a-reverse-proxy",
-}];
+        manual_link: "docs/operate/console.md#run-behind-a-reverse-proxy",
+    },
+    RiskyDefault {
+        applies: |settings| {
+            settings.tls.client_ca.is_some() && settings.auth.reject_older_certificates.is_none()
+        },
+        risk: "a deleted service account's certificates work again if its name is reused",
+        advice: "Reissue the certificates that are older than their accounts, and set auth.reject_older_certificates = \
+             true. Set it to false if you always revoke a deleted account's certificates",
+        manual_link: "docs/operate/security.md#name-scope-and-ownership",
+    },
+];
 
 pub fn check_defaults(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let findings = RISKY_DEFAULTS.iter().filter_map(|default| {

@@ -225,6 +225,17 @@ const CASES: &[TestCase] = &[
         &[(Check::Access, Warning, "", "/metrics and /raft need no API key")],
     ),
     (|facts| settings_mut(facts, 0).auth.required_for_local_metrics = Some(false), &[]),
+    (
+        |facts| settings_mut(facts, 0).tls.client_ca = Some("ca.crt".into()),
+        &[(Check::Access, Warning, "", "certificates work again if its name is reused")],
+    ),
+    (
+        |facts| {
+            settings_mut(facts, 0).tls.client_ca = Some("ca.crt".into());
+            settings_mut(facts, 0).auth.reject_older_certificates = Some(true);
+        },
+        &[],
+    ),
     (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
     (
         |facts| {

@@ -39,7 +39,7 @@ fn listener_tls_files(config: &NodeConfig) -> [ListenerTlsFiles; 3] {
     let resolve_tls_files = |paths: [&Option<PathBuf>; 4]| {
         let [certificate, key, ca, crl] =
             paths.map(|path| path.as_ref().map(|path| config.resolve_path(path)));
-        TlsFiles { certificate, key, ca, crl }
+        TlsFiles { certificate, key, ca, crl, requires_crls: tls.require_crls }
     };
     let local_node = NodeName { cluster: config.cluster.uuid, node: config.node.id };
     [
@@ -187,6 +187,8 @@ impl NodeTls {
                 }
             }
             let label = ListenerLabel { listener };
+            let cas_without_crl = i64::try_from(status.cas_without_crl).unwrap_or(i64::MAX);
+            metrics.tls_cas_without_crl.get_or_create(&label).set(cas_without_crl);
             for (counter, legacy_gauge, count) in [
                 (&metrics.tls_reloads, &metrics.certificate_reloads, status.successful_reloads),
                 (&metrics.tls_failed_reloads, &metrics.certificate_failed_reloads, status.failed_reloads),

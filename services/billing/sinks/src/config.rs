@@ -167,7 +167,7 @@ impl SinkConfig {
             ca: reader.take_path("tls_ca")?,
             certificate: reader.take_path("tls_cert")?,
             key: reader.take_path("tls_key")?,
-            crl: None,
+            ..TlsFiles::default()
         };
         reader.reject_unknown_keys()?;
         if secret.is_none()

@@ -162,6 +162,11 @@ pub enum TlsError {
     /// A certificate has been revoked.
     #[error("{owner} is revoked; issue a new certificate")]
     Revoked { owner: CertificateOwner },
+    /// Revocation lists are required, and a CA in the certificate's chain has none.
+    #[error(
+        "{owner} may be revoked, because the CRL file has no list from its CA; add that CA's list to the file"
+    )]
+    UnknownRevocationStatus { owner: CertificateOwner },
     /// A certificate's extended key usage does not allow this use.
     #[error(
         "{owner} has the wrong extended key usage: a server needs serverAuth, a client needs \
@@ -339,6 +344,7 @@ impl TlsError {
                 }
             }
             TlsCertificateError::Revoked => Self::Revoked { owner },
+            TlsCertificateError::UnknownRevocationStatus => Self::UnknownRevocationStatus { owner },
             TlsCertificateError::InvalidPurpose | TlsCertificateError::InvalidPurposeContext { .. } => {
                 Self::WrongKeyUsage { owner }
             }

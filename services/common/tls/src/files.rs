@@ -18,8 +18,11 @@ pub struct TlsFiles {
     pub key: Option<PathBuf>,
     /// The CAs that are trusted for the remote side. The file holds two during a CA rotation.
     pub ca: Option<PathBuf>,
-    /// The file with the revocation lists of the trusted CAs. A CA without a list is treated as having revoked nothing.
+    /// The file with the revocation lists of the trusted CAs.
     pub crl: Option<PathBuf>,
+    /// Whether a certificate is rejected if `crl` is set and lacks its CA's list. Otherwise, such a CA is treated as
+    /// having revoked nothing.
+    pub requires_crls: bool,
 }
 
 /// The raw contents of [`TlsFiles`].

@@ -94,6 +94,8 @@ pub struct TlsStatus {
     pub certificate_expires_at: Option<SystemTime>,
     /// The latest expiry time among the trusted CAs.
     pub ca_expires_at: Option<SystemTime>,
+    /// The number of trusted CAs that have no list in the CRL file, or 0 if there is no such file.
+    pub cas_without_crl: usize,
     /// The number of successful reloads.
     pub successful_reloads: u64,
     /// The number of failed reloads, after which the old files stayed in use.
@@ -299,6 +301,7 @@ impl CertificateStore {
                 .as_ref()
                 .map(|local| local.info.not_after),
             ca_expires_at: loaded_config.ca_expires_at,
+            cas_without_crl: loaded_config.trust_store.as_ref().map_or(0, |trust| trust.cas_without_crl),
             successful_reloads: self.successful_reloads.load(Ordering::Relaxed),
             failed_reloads: self.failed_reloads.load(Ordering::Relaxed),
             accepted_connections: self.accepted_connections.load(Ordering::Relaxed),

@@ -14,6 +14,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, CipherSuite, DistinguishedName, Error, RootCertStore};
+use x509_parser::parse_x509_crl;
 
 use crate::error::{CertificateOwner, TlsError};
 use crate::files::{self, TlsFileContents, TlsFiles};
@@ -73,6 +74,8 @@ pub(crate) struct TrustStore {
     /// A counter that increases whenever the CAs or revocation lists change, so that open connections are verified
     /// again.
     pub generation: u64,
+    /// The number of CAs that have no list in the CRL file, or 0 if there is no such file.
+    pub cas_without_crl: usize,
     roots: Arc<RootCertStore>,
     ca_subjects: Vec<DistinguishedName>,
     /// Verifies a client's chain, including revocation.
@@ -110,20 +113,32 @@ impl TrustStore {
                     .to_owned(),
             ),
         };
-        // During a CA rotation, one CA may have no revocation list yet. Treat it as having revoked nothing.
-        let client_verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider())
-            .with_crls(revocation_lists.clone())
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(to_tls_error)?;
-        let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), crypto_provider())
-            .with_crls(revocation_lists.clone())
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(to_tls_error)?;
+        let mut client_builder =
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider())
+                .with_crls(revocation_lists.clone());
+        let mut server_builder =
+            WebPkiServerVerifier::builder_with_provider(roots.clone(), crypto_provider())
+                .with_crls(revocation_lists.clone());
+        if !files.requires_crls {
+            // During a CA rotation, one CA may have no revocation list yet. Treat it as having revoked nothing.
+            client_builder = client_builder.allow_unknown_revocation_status();
+            server_builder = server_builder.allow_unknown_revocation_status();
+        }
+        let client_verifier = client_builder.build().map_err(to_tls_error)?;
+        let server_verifier = server_builder.build().map_err(to_tls_error)?;
+        let ca_subjects = roots.subjects();
+        let crl_issuers: Vec<Vec<u8>> = revocation_lists
+            .iter()
+            .filter_map(|list| Some(parse_x509_crl(list).ok()?.1.issuer().as_raw().to_vec()))
+            .collect();
+        let lacks_crl = |subject: &&DistinguishedName| {
+            let subject: &[u8] = subject.as_ref();
+            files.crl.is_some() && !crl_issuers.iter().any(|issuer| issuer.as_slice() == subject)
+        };
         Ok(Self {
             generation,
-            ca_subjects: roots.subjects(),
+            cas_without_crl: ca_subjects.iter().filter(lacks_crl).count(),
+            ca_subjects,
             roots,
             client_verifier,
             server_verifier,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::ConfigDuration;
+use super::{ConfigDuration, is_default};
 
 /// `[tls]`: a listener uses TLS if it has a certificate. The files are in PEM format and are reloaded when they change.
 /// Relative paths are resolved from the configuration file's directory.
@@ -42,6 +42,10 @@ pub struct TlsSection {
     /// Certificate revocation lists (CRLs) of the node CAs.
     #[schemars(example = "tls/ca.crl")]
     pub peer_crl: Option<PathBuf>,
+    /// Whether a listener that has a CRL file rejects a certificate if the file lacks the list of a CA in its chain.
+    /// Otherwise, such a CA counts as having revoked nothing.
+    #[serde(skip_serializing_if = "is_default")]
+    pub require_crls: bool,
     /// TLS mode between nodes. `require` uses only TLS. `prefer` connects with TLS, and `allow` connects in plaintext;
     /// both accept TLS and plaintext. Defaults to `require` if `peer_cert` is set.
     #[schemars(example = PeerTlsMode::Require)]
@@ -69,6 +73,7 @@ impl Default for TlsSection {
             peer_key: None,
             peer_ca: None,
             peer_crl: None,
+            require_crls: false,
             peer_mode: None,
             admin_cert: None,
             admin_key: None,

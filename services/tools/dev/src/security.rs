@@ -89,7 +89,7 @@ fn has_valid_certificates(node: &NodeConfig) -> bool {
             certificate: resolve_path(certificate),
             key: resolve_path(private_key),
             ca: resolve_path(ca),
-            crl: None,
+            ..TlsFiles::default()
         };
         ServerTls::check_files(audience, files).is_ok()
     };

@@ -168,6 +168,7 @@ pub(crate) fn read_tls_settings(properties: &Properties) -> Result<ClientTls, St
         certificate: path_of(&["ssl.certificate.location", "ssl.keystore.location"]),
         key: path_of(&["ssl.key.location", "ssl.keystore.location"]),
         crl: path_of(&["ssl.crl.location"]),
+        requires_crls: false,
     };
     if let Some(store) = files.ca.as_deref().filter(|file| is_java_keystore(file)) {
         return Err(format!(

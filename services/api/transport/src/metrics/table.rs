@@ -253,6 +253,7 @@ metrics! {
         unreached_addresses: Family<AddressLabel, Gauge>, "1 if a running node is unreachable at its advertised address";
         certificate_expires_seconds: Family<CertificateLabel, Gauge>, "Seconds until the certificate expires, negative once expired; certificate=\"ca\" is the CA that \
          expires last";
+        tls_cas_without_crl: Family<ListenerLabel, Gauge>, "Trusted CAs that have no revocation list in the listener's CRL file; 0 if there is no such file";
         tls_reloads: Family<ListenerLabel, Counter>, "Successful reloads of changed certificates";
         tls_failed_reloads: Family<ListenerLabel, Counter>, "Failed reloads of changed certificates; the previous certificates stayed in use";
         tls_handshakes: Family<ListenerLabel, Counter>, "Completed TLS handshakes";

@@ -96,6 +96,35 @@ async fn ca_rotation_disconnects_clients_of_removed_ca() {
     assert!(connect_pair(&server, &new_client, &host).await.0.is_ok());
 }
 
+#[tokio::test]
+async fn ca_without_a_revocation_list_is_counted_and_rejected_if_lists_are_required() {
+    let (test_ca, other_ca) = (TestCa::new(), TestCa::new());
+    let (trusted, crl) = (test_ca.path("trusted.crt"), test_ca.path("revoked.crl"));
+    write_file(&trusted, &[ca_pem(&test_ca), ca_pem(&other_ca)].concat());
+    test_ca.revoke(&[]);
+    other_ca.revoke(&[]);
+    let files = TlsFiles { ca: Some(trusted), ..test_ca.issue_server_files() };
+    assert_eq!(client_listener_tls(files.clone()).status().cas_without_crl, 0, "there is no CRL file");
+    let files = TlsFiles { crl: Some(crl.clone()), ..files };
+    let client_files = other_ca.issue("billing", &CertificateSubject::Service("billing".to_owned()));
+    let client = ClientTls::read(TlsFiles { ca: Some(test_ca.path("ca.crt")), ..client_files }).unwrap();
+    let host = host_identity("localhost");
+
+    let lenient = client_listener_tls(files.clone());
+    assert_eq!(lenient.status().cas_without_crl, 1);
+    assert!(connect_pair(&lenient, &client, &host).await.0.is_ok());
+
+    let strict = client_listener_tls(TlsFiles { requires_crls: true, ..files });
+    let (server_error, _) = rejection_messages(&strict, &client, &host).await;
+    assert_contains_all(&server_error, &["the CRL file has no list from its CA"]);
+
+    let lists = [&test_ca, &other_ca].map(|ca| std::fs::read_to_string(ca.path("revoked.crl")).unwrap());
+    write_file(&crl, &lists.concat());
+    assert_eq!(strict.reload_if_changed(), Ok(true));
+    assert_eq!(strict.status().cas_without_crl, 0);
+    assert!(connect_pair(&strict, &client, &host).await.0.is_ok());
+}
+
 #[tokio::test(start_paused = true)]
 async fn revocation_closes_and_blocks_connections() {
     let test_ca = TestCa::new();

@@ -2,9 +2,11 @@
 //! change the exit code.
 
 use meridian_node::config::NodeConfig;
+use meridian_types::counted;
 
 use super::super::facts::ClusterDiagnostics;
 use super::super::finding::{Check, Finding, Verdict};
+use super::tiering::gauge_values;
 
 /// A setting whose default is unsafe in some deployments. Any explicit value ends the warning.
 struct RiskyDefault {
@@ -47,4 +49,25 @@ pub fn check_defaults(facts: &ClusterDiagnostics) -> Vec<Finding> {
         })
     });
     findings.collect()
+}
+
+pub fn check_revocation_lists(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for node in &facts.nodes {
+        let Some(report) = node.report() else { continue };
+        let series = gauge_values(&report.response.metrics, "meridian_tls_cas_without_crl");
+        for (label, count) in series.filter(|(_, count)| *count > 0) {
+            let listener = label.split('"').nth(1).unwrap_or_default();
+            let message =
+                format!("tls.{listener}_crl has no revocation list for {}", counted(count, "trusted CA"));
+            let finding = Finding::new(Check::Certificates, Verdict::Warning, message)
+                .at_node(&node.topology_entry.region, node.topology_entry.id);
+            findings.push(finding.with_advice(
+                "Add each CA's list to the file. Unless tls.require_crls is true, the revoked certificates of a CA \
+                 without a list are accepted",
+                "docs/operate/tls.md#revoke-a-certificate",
+            ));
+        }
+    }
+    findings
 }

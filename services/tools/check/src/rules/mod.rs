@@ -49,6 +49,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         access::check_certificates,
         access::check_listeners,
         authentication::check_defaults,
+        authentication::check_revocation_lists,
         settings::check_versions,
         settings::check_settings,
         silent_loss::check_data_loss,

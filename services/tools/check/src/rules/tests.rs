@@ -236,6 +236,16 @@ const CASES: &[TestCase] = &[
         },
         &[],
     ),
+    (
+        |facts| {
+            report_mut(facts, 0).response.metrics = [
+                "meridian_tls_cas_without_crl{listener=\"client\"} 0",
+                "meridian_tls_cas_without_crl{listener=\"peer\"} 1",
+            ]
+            .join("\n");
+        },
+        &[(Check::Certificates, Warning, "1", "tls.peer_crl has no revocation list for 1 trusted CA")],
+    ),
     (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
     (
         |facts| {

@@ -120,7 +120,7 @@ fn check_node(report: &NodeReport, region_has_bucket: bool) -> Vec<Finding> {
 }
 
 /// Returns the first label and the value of each series of an integer gauge in OpenMetrics text.
-fn gauge_values<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+pub(super) fn gauge_values<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
     metrics.lines().filter_map(move |line| {
         let (labels, value) =
             line.strip_prefix(name).filter(|rest| rest.starts_with([' ', '{']))?.rsplit_once(' ')?;

@@ -7,6 +7,8 @@ use meridian_sdk::v1::{
     NodeCondition, Stream, Tenant, WorldRegion,
 };
 
+use super::group_scopes::GroupScopes;
+
 /// Everything collected about a cluster's regions and nodes.
 pub struct ClusterDiagnostics {
     /// Overview of all regions, as reported by one node.
@@ -14,6 +16,8 @@ pub struct ClusterDiagnostics {
     /// The topology and shards of each reachable region, as reported by a node in that region.
     pub regions: Vec<RegionDiagnostics>,
     pub nodes: Vec<NodeDiagnostics>,
+    /// The consumer groups and queues that the caller may view.
+    pub group_scopes: GroupScopes,
     /// The tenants that the caller may view.
     pub tenants: Vec<Tenant>,
     /// The streams that the caller may view.

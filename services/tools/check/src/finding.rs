@@ -32,6 +32,8 @@ pub enum Check {
     Certificates,
     /// Whether non-loopback listeners use TLS and authentication.
     Access,
+    /// Whether consumer groups or queues can process events in two regions at once.
+    GroupScope,
     /// Whether all nodes run the same version.
     Versions,
     /// Whether settings are consistent and suit the latency between regions.

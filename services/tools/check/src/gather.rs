@@ -19,6 +19,7 @@ use meridian_types::{Clock as _, NodeId, SystemClock, TenantName};
 use super::facts::{
     ClockReading, ClusterDiagnostics, NoReportReason, NodeDiagnostics, NodeReport, RegionDiagnostics,
 };
+use super::group_scopes::GroupScopes;
 
 /// Maximum number of extra clock readings taken to get the uncertainty within `MAX_CLOCK_UNCERTAINTY_MS`.
 const MAX_CLOCK_READ_RETRIES: usize = 2;
@@ -57,6 +58,7 @@ pub async fn gather_cluster_diagnostics(
     Ok(ClusterDiagnostics {
         regions: regions.into_iter().flatten().collect(),
         nodes,
+        group_scopes: GroupScopes::default(),
         tenants,
         streams: Vec::new(),
         buckets: Box::pin(admin.list_buckets()).await.unwrap_or_default(),

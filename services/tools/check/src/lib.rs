@@ -6,6 +6,7 @@
 mod facts;
 mod finding;
 mod gather;
+mod group_scopes;
 mod page;
 mod rules;
 
@@ -70,6 +71,10 @@ pub async fn run(args: Args) -> CommandOutcome {
     if [Check::Compaction, Check::DataLoss, Check::KafkaTopics].iter().any(|check| !args.skip.contains(check))
     {
         facts.streams = gather::gather_streams(&args.connection, args.timeout, &facts.tenants).await;
+    }
+    if !args.skip.contains(&Check::GroupScope) {
+        facts.group_scopes =
+            Box::pin(group_scopes::gather_group_scopes(&args.connection, args.timeout, &facts)).await;
     }
     let report = CheckReport::new(&facts, &args.skip);
     if args.json {

@@ -8,6 +8,7 @@ mod authentication;
 mod clocks;
 mod compaction;
 mod disks;
+mod group_scope;
 mod links;
 mod nodes;
 mod processes;
@@ -50,6 +51,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         access::check_listeners,
         authentication::check_defaults,
         authentication::check_revocation_lists,
+        group_scope::check_group_scopes,
         settings::check_versions,
         settings::check_settings,
         silent_loss::check_data_loss,

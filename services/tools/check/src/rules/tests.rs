@@ -20,6 +20,7 @@ use super::super::facts::{
 };
 use super::super::finding::Verdict::{Ok as Fine, Problem, Warning};
 use super::super::finding::{Check, Finding, Verdict};
+use super::super::group_scopes::GroupScopes;
 use super::evaluate_checks;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
@@ -127,6 +128,7 @@ fn healthy_cluster() -> ClusterDiagnostics {
         }
     };
     ClusterDiagnostics {
+        group_scopes: GroupScopes::default(),
         tenants: Vec::new(),
         overview: GetWorldResponse {
             regions: REGIONS.iter().map(new_region).collect(),
@@ -245,6 +247,17 @@ const CASES: &[TestCase] = &[
             .join("\n");
         },
         &[(Check::Certificates, Warning, "1", "tls.peer_crl has no revocation list for 1 trusted CA")],
+    ),
+    (
+        |facts| {
+            facts.group_scopes.regional.insert("shop/orders@billing".into(), vec!["us".into(), "eu".into()]);
+            facts.group_scopes.regional.insert("shop/orders@audit".into(), vec!["us".into()]);
+        },
+        &[(Check::GroupScope, Warning, "", "processes every event: shop/orders@billing (us, eu)")],
+    ),
+    (
+        |facts| facts.group_scopes.without_lease.push("shop/orders@billing".into()),
+        &[(Check::GroupScope, Warning, "", "network partition: shop/orders@billing")],
     ),
     (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
     (

@@ -161,6 +161,10 @@ async fn connect_and_plan(args: &DiffArgs) -> Result<(ClusterReconciler, ApplyPl
             prune::existing_objects(&cluster, &manifest).await?,
             &callers,
         );
+    } else {
+        for warning in prune::kept_grant_warnings(&cluster, &manifest).await {
+            print_notice(&format!("warning: {warning}"));
+        }
     }
     for notice in &selection.notices {
         print_notice(notice);

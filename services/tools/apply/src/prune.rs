@@ -153,7 +153,7 @@ pub(crate) fn select_objects_to_prune(
             Spec::ServiceAccount(_) if is_caller(&format!("service:{name}")) => {
                 Some("this command runs as that account".to_owned())
             }
-            Spec::Grant(_) if name.rsplitn(3, ' ').nth(2).is_some_and(is_caller) => {
+            Spec::Grant(_) if grant_principal(&name).is_some_and(is_caller) => {
                 Some("this command runs as their principal".to_owned())
             }
             _ if possible_creator(&resource).is_some()
@@ -207,6 +207,42 @@ pub(crate) fn select_objects_to_prune(
         format!("{opening} {count} ({}{more}): {reason}", listed(names.iter().take(3)))
     });
     PruneSelection { deletions, notices: notices.collect() }
+}
+
+/// Returns a warning for each undeclared grant of a principal that gets a new one. An edited grant is a new object, so
+/// only `--prune` ends the earlier access.
+pub(crate) async fn kept_grant_warnings(cluster: &ClusterReconciler, manifest: &Manifest) -> Vec<String> {
+    let grants = manifest.resources.iter().map(Resource::id).filter(|id| id.kind == Kind::Grant);
+    let tenants: BTreeSet<&TenantName> = grants.map(|id| &id.tenant).collect();
+    let mut existing = Vec::new();
+    for tenant in tenants {
+        // Ignore an error here, because planning reads the same grants and reports it.
+        existing.extend(Box::pin(cluster.export(tenant, Kind::Grant)).await.unwrap_or_default());
+    }
+    describe_kept_grants(manifest, &existing)
+}
+
+fn describe_kept_grants(manifest: &Manifest, existing: &[Resource]) -> Vec<String> {
+    let existing_ids: HashSet<String> = existing.iter().map(|row| row.id().to_string()).collect();
+    let is_new_grant = |id: &&ObjectId| id.kind == Kind::Grant && !existing_ids.contains(&id.to_string());
+    let new_grants = manifest.resources.iter().map(Resource::id).filter(is_new_grant);
+    let principals: HashSet<_> = new_grants.map(|id| (&id.tenant, grant_principal(&id.name))).collect();
+    let undeclared = existing.iter().filter(|row| !is_declared_in_manifest(manifest, row)).map(Resource::id);
+    undeclared
+        .filter(|id| principals.contains(&(&id.tenant, grant_principal(&id.name))))
+        .map(|id| {
+            format!(
+                "the grant \"{}\" stays in effect, although the files do not declare it; if a new grant replaces it, \
+                 add --prune or run `meridian grant delete`",
+                id.name
+            )
+        })
+        .collect()
+}
+
+/// Returns the principal in a grant's name, which is `PRINCIPAL ROLE RESOURCE`. A group's name can contain spaces.
+fn grant_principal(name: &str) -> Option<&str> {
+    name.rsplitn(3, ' ').nth(2)
 }
 
 pub(crate) fn has_deletion_protection(resource: &Resource) -> bool {
@@ -278,6 +314,23 @@ mod tests {
         let names: Vec<&str> = spared.deletions.iter().map(|row| row.id().name.as_str()).collect();
         assert_eq!(names, ["old", "stray"]);
         assert!(!spared.notices.concat().contains("warning"));
+    }
+
+    #[test]
+    fn edited_grant_warns_that_the_old_one_stays() {
+        let old = "Grant {name: a}; {principal: 'group:CI jobs', role: owner, stream: '*'}";
+        let edited = "Grant {name: b}; {principal: 'group:CI jobs', role: viewer, stream: '*'}";
+        let unrelated = "Grant {name: c}; {principal: 'group:admins', role: owner, stream: '*'}";
+        let warnings = |declared: &[&str], existing: &[&str]| {
+            describe_kept_grants(
+                &test_manifest(declared).unwrap(),
+                &test_manifest(existing).unwrap().resources,
+            )
+        };
+        let found = warnings(&[edited], &[old, unrelated]);
+        assert!(found.len() == 1 && found[0].contains("group:CI jobs owner"), "{found:?}");
+        assert!(warnings(&[old, edited], &[old]).is_empty(), "the old grant is declared");
+        assert!(warnings(&[edited], &[old, edited]).is_empty(), "no grant is new");
     }
 
     #[test]

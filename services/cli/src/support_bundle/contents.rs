@@ -81,8 +81,8 @@ fn render_readme(facts: &ClusterDiagnostics, now: Timestamp, hide_names: bool) -
         facts.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.topology_entry.id);
     let unreported_nodes = facts.node_names.format_node_list(&unreported_nodes.collect::<Vec<_>>());
     let stream_names_note = if hide_names {
-        "Stream names are replaced by IDs, such as stream-17. Logs may still contain the names of \
-         deleted streams."
+        "Stream names are replaced by IDs, such as stream-17. Error texts in logs may still contain \
+         the names of deleted streams."
     } else {
         "Metrics and logs contain stream names. Use `meridian support-bundle --hide-names` to replace \
          them with IDs."

@@ -13,6 +13,9 @@ use meridian_types::TenantName;
 
 /// The text that precedes a stream's name in a metric's labels.
 const STREAM_METRIC_LABEL_PREFIX: &str = "stream=\"";
+/// The text that precedes a stream's name in a log line's fields.
+const STREAM_LOG_FIELD_PREFIX: &str = " stream=";
+const UNKNOWN_STREAM_NAME: &str = "stream-unknown";
 /// The `stream` label value of the metric series that aggregates all streams without a series of their own.
 const OTHER_STREAMS_METRIC_LABEL: &str = "(others)";
 
@@ -80,14 +83,14 @@ impl StreamNameRedactor {
             let replacement = match self.0.get(name) {
                 _ if name == OTHER_STREAMS_METRIC_LABEL => OTHER_STREAMS_METRIC_LABEL.to_owned(),
                 Some(id) => format!("stream-{id}"),
-                None => "stream-unknown".to_owned(),
+                None => UNKNOWN_STREAM_NAME.to_owned(),
             };
             redacted += &format!("{STREAM_METRIC_LABEL_PREFIX}{replacement}\"{remaining_text}");
         }
         redacted
     }
 
-    /// Replaces every whole word that is a stream's name.
+    /// Replaces every whole word that is a stream's name, and every unknown name in a log line's `stream` field.
     fn redact_text(&self, text: &str) -> String {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
         let mut redacted = String::with_capacity(text.len());
@@ -99,6 +102,12 @@ impl StreamNameRedactor {
             let name = word.trim_end_matches('.');
             match self.0.get(word).map(|id| (id, word)).or_else(|| Some((self.0.get(name)?, name))) {
                 Some((id, name)) => redacted += &format!("stream-{id}{}", &word[name.len()..]),
+                // A stream that was deleted long ago is no longer listed. The field can also hold a stream's ID.
+                None if redacted.ends_with(STREAM_LOG_FIELD_PREFIX)
+                    && !word.bytes().all(|byte| byte.is_ascii_digit()) =>
+                {
+                    redacted += UNKNOWN_STREAM_NAME;
+                }
                 None => redacted += word,
             }
             let next_word_start = tail.find(is_name_char).unwrap_or(tail.len());
@@ -151,6 +160,14 @@ mod tests {
             redactor().redact_metrics(metrics_text),
             "a_total{stream=\"stream-17\"} 1\na_total{stream=\"stream-18\"} 2\n\
              a_total{stream=\"stream-unknown\"} 3\na_total{stream=\"(others)\"} 4\nb{region=\"orders\"} 5\n"
+        );
+    }
+
+    #[test]
+    fn redacts_unlisted_streams_in_log_fields() {
+        assert_eq!(
+            redactor().redact_text("a stream stalled stream=gone home=eu stream=orders stream=19"),
+            "a stream stalled stream=stream-unknown home=eu stream=stream-17 stream=19"
         );
     }
 

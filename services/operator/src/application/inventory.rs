@@ -357,7 +357,14 @@ impl ResourceInventory {
         let namespace = &item.key.namespace;
         let bindings = self.tenants_by_namespace.get(namespace).map(Vec::as_slice).unwrap_or_default();
         let allowed: Vec<TenantName> = bindings.iter().map(|binding| binding.tenant.clone()).collect();
-        let tenant = spec.select_tenant(namespace, &allowed)?;
+        let tenant = spec.select_tenant(namespace, &allowed).map_err(|error| {
+            let mut failure = ReconcileFailure::from(error);
+            if matches!(spec, Spec::ServiceAccount(_) | Spec::Grant(_)) {
+                failure.message +=
+                    ". Access that this resource has already given stays in effect until it is revoked in Meridian";
+            }
+            failure
+        })?;
         let binding = bindings.iter().find(|binding| binding.tenant == tenant);
         let TargetObject { region, cluster_uuid, .. } =
             binding.expect("the tenant is one of those allowed").tenant_target.clone()?;

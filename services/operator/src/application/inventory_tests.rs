@@ -81,6 +81,23 @@ fn resource_is_confined_to_the_tenant_of_its_namespace() {
 }
 
 #[test]
+fn account_whose_namespace_left_the_tenant_reports_that_its_access_stays() {
+    let mut inventory = shop_and_bank();
+    let account = key(Kind::ServiceAccount, "web", "checkout");
+    insert_applied(&mut inventory, &account, json!({}));
+    let mut tenant = item(&key(Kind::Tenant, "", "shop"), 1, tenant_spec(&["app"]));
+    tenant.object.metadata.generation = Some(2);
+    inventory.insert(tenant);
+    let JobAction::ReportFailure(failure) = inventory.job(&account).unwrap().action else {
+        panic!("{account} is still applied")
+    };
+    assert!(
+        failure.reason == "TenantNotAllowed" && failure.message.contains("stays in effect"),
+        "{failure:?}"
+    );
+}
+
+#[test]
 fn resources_wait_for_the_region_and_the_tenant() {
     let mut inventory = ResourceInventory::default();
     let (tenant, stream) = (key(Kind::Tenant, "", "shop"), key(Kind::Stream, "web", "orders"));

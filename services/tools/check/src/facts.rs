@@ -3,8 +3,8 @@
 use meridian_connect::names::NodeNames;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
-    GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListBucketsResponse, ListShardsResponse, Node,
-    NodeCondition, Stream, Tenant, WorldRegion,
+    ApiKey, GetNodeResponse, GetTopologyResponse, GetWorldResponse, ListBucketsResponse, ListShardsResponse,
+    Node, NodeCondition, Stream, Tenant, WorldRegion,
 };
 
 use super::group_scopes::GroupScopes;
@@ -18,6 +18,8 @@ pub struct ClusterDiagnostics {
     pub nodes: Vec<NodeDiagnostics>,
     /// The consumer groups and queues that the caller may view.
     pub group_scopes: GroupScopes,
+    /// The API keys of `user:owner`, without their secrets. Empty unless the caller is that principal.
+    pub owner_keys: Vec<ApiKey>,
     /// The tenants that the caller may view.
     pub tenants: Vec<Tenant>,
     /// The streams that the caller may view.

@@ -9,8 +9,8 @@ use futures::{StreamExt as _, stream};
 use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
-    GetNodeRequest, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Stream, Tenant, WorldNode,
-    WorldRegion,
+    ApiKey, GetNodeRequest, GetNodeResponse, GetTopologyResponse, GetWorldResponse, Stream, Tenant,
+    WorldNode, WorldRegion,
 };
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::CommandFailure;
@@ -25,6 +25,7 @@ use super::group_scopes::GroupScopes;
 const MAX_CLOCK_READ_RETRIES: usize = 2;
 const MAX_CLOCK_UNCERTAINTY_MS: u64 = 100;
 const MAX_CONCURRENT_STREAM_LISTINGS: usize = 16;
+const OWNER_PRINCIPAL: &str = "user:owner";
 /// How far back to look for the peak publish rate.
 const PEAK_PUBLISH_RATE_LOOKBACK: Duration = Duration::from_secs(3600);
 
@@ -55,10 +56,12 @@ pub async fn gather_cluster_diagnostics(
     let nodes = nodes.map(|(region, node)| query_node(&admin, region, node, request));
     let (regions, nodes) = join(join_all(clients.map(query_region)), join_all(nodes)).await;
     let tenants = Box::pin(admin.list_tenants()).await.unwrap_or_default();
+    let owner_keys = Box::pin(list_owner_keys(&admin)).await.unwrap_or_default();
     Ok(ClusterDiagnostics {
         regions: regions.into_iter().flatten().collect(),
         nodes,
         group_scopes: GroupScopes::default(),
+        owner_keys,
         tenants,
         streams: Vec::new(),
         buckets: Box::pin(admin.list_buckets()).await.unwrap_or_default(),
@@ -76,6 +79,15 @@ pub async fn gather_streams(target: &ConnectionFlags, timeout: Duration, tenants
     });
     let listings: Vec<_> = listings.buffered(MAX_CONCURRENT_STREAM_LISTINGS).collect().await;
     listings.into_iter().flatten().flatten().collect()
+}
+
+/// Collects [`ClusterDiagnostics::owner_keys`]. Other callers may lack the permission, and each denial would be audited.
+async fn list_owner_keys(admin: &Admin) -> Result<Vec<ApiKey>, SdkError> {
+    if Box::pin(admin.who_am_i()).await?.principal != OWNER_PRINCIPAL {
+        return Ok(Vec::new());
+    }
+    let keys = Box::pin(admin.list_api_keys()).await?;
+    Ok(keys.into_iter().filter(|key| key.principal == OWNER_PRINCIPAL).collect())
 }
 
 fn is_unimplemented(error: &SdkError) -> bool {

@@ -71,3 +71,20 @@ pub fn check_revocation_lists(facts: &ClusterDiagnostics) -> Vec<Finding> {
     }
     findings
 }
+
+pub fn check_owner_keys(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let permanent_keys = || facts.owner_keys.iter().filter(|key| key.expires_at_ms == 0);
+    let count = permanent_keys().count();
+    // One key is needed, and its use by this command may not be recorded yet.
+    if count < 2 || permanent_keys().all(|key| key.last_used_ms > 0) {
+        return Vec::new();
+    }
+    let message = format!(
+        "user:owner has {count} API keys that never expire, and not all have been used; each founding node keeps one \
+         in its file owner.key"
+    );
+    vec![Finding::new(Check::Access, Verdict::Warning, message).with_advice(
+        "Find the unused keys with `meridian api-key list`, and revoke them with `meridian api-key revoke ID`",
+        "docs/operate/security.md#set-up-a-secure-cluster",
+    )]
+}

@@ -51,6 +51,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         access::check_listeners,
         authentication::check_defaults,
         authentication::check_revocation_lists,
+        authentication::check_owner_keys,
         group_scope::check_group_scopes,
         settings::check_versions,
         settings::check_settings,

@@ -9,10 +9,10 @@ use meridian_sdk::v1::stream_region;
 use meridian_sdk::v1::world_link::State;
 use meridian_sdk::v1::zone_survival::State::{AtRisk, NoZones, Survives};
 use meridian_sdk::v1::{
-    Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse, HomeStatus,
-    Link, ListBucketsResponse, ListShardsResponse, LogCompactionStatus, Node, NodeCondition, NodeUsage, Rate,
-    RegionBucket, RegionSample, Shard, Stream, StreamRef, StreamRegion, StreamSettings, SurvivalStatus,
-    Tenant, UnreachedAddress, WorldLink, WorldRegion, ZoneSurvival,
+    ApiKey, Backlog, CertificateEnd, DiskSyncs, GetNodeResponse, GetTopologyResponse, GetWorldResponse,
+    HomeStatus, Link, ListBucketsResponse, ListShardsResponse, LogCompactionStatus, Node, NodeCondition,
+    NodeUsage, Rate, RegionBucket, RegionSample, Shard, Stream, StreamRef, StreamRegion, StreamSettings,
+    SurvivalStatus, Tenant, UnreachedAddress, WorldLink, WorldRegion, ZoneSurvival,
 };
 
 use super::super::facts::{
@@ -129,6 +129,7 @@ fn healthy_cluster() -> ClusterDiagnostics {
     };
     ClusterDiagnostics {
         group_scopes: GroupScopes::default(),
+        owner_keys: Vec::new(),
         tenants: Vec::new(),
         overview: GetWorldResponse {
             regions: REGIONS.iter().map(new_region).collect(),
@@ -258,6 +259,12 @@ const CASES: &[TestCase] = &[
     (
         |facts| facts.group_scopes.without_lease.push("shop/orders@billing".into()),
         &[(Check::GroupScope, Warning, "", "network partition: shop/orders@billing")],
+    ),
+    (|facts| facts.owner_keys = vec![ApiKey::default()], &[]),
+    (|facts| facts.owner_keys = vec![ApiKey { last_used_ms: NOW_MS, ..ApiKey::default() }; 2], &[]),
+    (
+        |facts| facts.owner_keys = vec![ApiKey::default(); 3],
+        &[(Check::Access, Warning, "", "user:owner has 3 API keys that never expire")],
     ),
     (|facts| zone_survival_mut(facts).set_state(Survives), &[]),
     (

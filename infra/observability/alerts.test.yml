@@ -267,6 +267,16 @@ tests:
       - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianErasureOverdue"}', value: 1}]}
       - {expr: *firing, eval_time: 21m, exp_samples: []}
 
+  - name: MeridianDiskErasureOverdue
+    interval: 1m
+    input_series:
+      - {series: 'meridian_volume_dead_age_seconds{instance="us-1"}', values: '90000+60x20 0'}
+      - {series: 'meridian_volume_dead_age_limit_seconds{instance="us-1"}', values: '86400+0x21'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianDiskErasureOverdue"}', value: 1}]}
+      - {expr: *firing, eval_time: 21m, exp_samples: []}
+
   - name: MeridianBucketUnusable
     interval: 1m
     input_series:

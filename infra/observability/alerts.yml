@@ -209,6 +209,15 @@ groups:
           summary: "Log compaction of stream {{ $labels.stream }} is {{ $value | humanizeDuration }} overdue, so the values of deleted keys may still be stored"
           runbook_url: docs/operate/runbook.md#meridianerasureoverdue
 
+      - alert: MeridianDiskErasureOverdue
+        # A node starts to rewrite a file when the limit is reached, so allow an hour for that.
+        expr: meridian_volume_dead_age_seconds - meridian_volume_dead_age_limit_seconds > 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Deleted events are still on the disk of {{ $labels.instance }}, {{ $value | humanizeDuration }} after the deadline"
+          runbook_url: docs/operate/runbook.md#meridiandiskerasureoverdue
+
       - alert: MeridianBucketUnusable
         expr: meridian_tier_store_usable == 0
         for: 5m

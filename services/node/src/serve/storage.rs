@@ -277,6 +277,7 @@ impl Storage {
                 max_dead_data_age: storage_config.dropped_leaves_within.get(),
                 ..CleanerConfig::default()
             };
+            node.metrics.volume_dead_age_limit_seconds.set(Some(config.max_dead_data_age.as_secs()));
             let (shard_host, metrics) = (shard_host.clone(), node.metrics.clone());
             let (catalog, local_region) = (node.catalog.clone(), node.local_origin.region);
             let (region, eviction_limits) = (node.region.clone(), eviction_limits.clone());

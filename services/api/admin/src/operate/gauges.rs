@@ -7,7 +7,7 @@ use std::time::Duration;
 use meridian_metadata::catalog::{RegionState, survives_region_loss};
 use meridian_metadata::{RaftRole, RaftStatus};
 use meridian_mirror::{LinkRestriction, LinkState, LinkStatus};
-use meridian_types::NodeId;
+use meridian_types::{NodeId, Timestamp};
 use meridian_wire::v1::AtRisk;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{Atomic, Gauge};
@@ -94,10 +94,18 @@ fn update_shard_gauges(admin: &Admin) {
     let (scrub, now) = (reader.quarantine().scrub_status(), admin.clock().now());
     metrics.scrub_age_seconds.set(scrub.map(|status| now.0.saturating_sub(status.since.0) / 1_000));
     metrics.scrub_interval_seconds.set(scrub.map(|status| status.interval.as_secs()));
+    let dead_age_seconds = oldest_dead_data_age_seconds(&reader.files_with_dead_data(), now);
+    metrics.volume_dead_age_seconds.set(saturating_i64(dead_age_seconds));
     metrics.scrubbed_bytes.set(reader.quarantine().scrubbed_bytes());
     metrics.damaged_volume_files.set(saturating_i64(reader.quarantine().damaged_file_count()));
     metrics.held_bytes.set(saturating_i64(reader.retention_holds().held_bytes()));
     metrics.held_limit_bytes.set(saturating_i64(reader.retention_holds().max_held_bytes()));
+}
+
+/// Returns the age of the oldest deleted data in `files`. A file that is being purged has no time, and is ignored.
+fn oldest_dead_data_age_seconds(files: &[(u64, Option<Timestamp>)], now: Timestamp) -> u64 {
+    let oldest = files.iter().filter_map(|(_, dead_since)| dead_since.map(|time| time.0)).min();
+    oldest.map_or(0, |oldest| now.0.saturating_sub(oldest) / 1_000)
 }
 
 /// Sets the data-at-risk gauges of a region.
@@ -226,6 +234,14 @@ mod tests {
     use meridian_types::RegionName;
 
     use super::*;
+
+    #[test]
+    fn dead_data_age_is_that_of_the_oldest_file_with_a_known_time() {
+        let files = [(1, None), (2, Some(Timestamp(7_000))), (3, Some(Timestamp(4_000)))];
+        assert_eq!(oldest_dead_data_age_seconds(&files, Timestamp(10_000)), 6);
+        assert_eq!(oldest_dead_data_age_seconds(&files[..1], Timestamp(10_000)), 0);
+        assert_eq!(oldest_dead_data_age_seconds(&files, Timestamp(1_000)), 0, "the clock was set back");
+    }
 
     #[test]
     fn omits_metric_series_whose_value_is_unknown() {

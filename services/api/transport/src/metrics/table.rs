@@ -245,6 +245,8 @@ metrics! {
         settled_files: Counter, "Volume files that were emptied to reclaim their disk space";
         volume_size_bytes: Gauge, "Bytes in the volume's files, excluding preallocated files";
         volume_dead_bytes: Gauge, "Reclaimable part of volume_size_bytes: data that was deleted or rewritten elsewhere";
+        volume_dead_age_seconds: Gauge, "Seconds for which the oldest deleted data has been in the volume's files; 0 if there is none";
+        volume_dead_age_limit_seconds: OptionalGauge, "Configured seconds after which deleted data is removed from the volume's files (`storage.dropped_leaves_within`)";
         volume_written_bytes: Counter, "Bytes written to the volume, including rewritten data";
         volume_reused_files: Counter, "Volume files that were emptied and reused";
         volume_round_seconds: Histogram = duration_histogram(0.000_05), "Seconds to write and sync one group commit to the volume";

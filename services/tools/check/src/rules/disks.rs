@@ -6,6 +6,7 @@ use meridian_terminal::human;
 
 use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
 use super::super::finding::{Check, Finding, Verdict, verdict_from_thresholds};
+use super::tiering::gauge_values;
 
 /// The p99 fsync latency at which the check warns. It is low because every publish waits for an fsync.
 const FSYNC_WARNING_LATENCY: Duration = Duration::from_millis(10);
@@ -16,6 +17,8 @@ const DISK_USED_PROBLEM_PERCENT: u64 = 95;
 /// The check warns if a disk is estimated to be full within this time.
 const TIME_TO_FULL_DISK_WARNING_THRESHOLD: Duration = Duration::from_secs(3 * 24 * 3600);
 const TIME_TO_FULL_DISK_PROBLEM_THRESHOLD: Duration = Duration::from_secs(4 * 3600);
+/// Time allowed for rewriting a file after `storage.dropped_leaves_within`, as in the alert.
+const ERASURE_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 pub fn check_fsync_latency(facts: &ClusterDiagnostics) -> Vec<Finding> {
     facts.nodes.iter().filter_map(check_node_fsync_latency).collect()
@@ -119,4 +122,46 @@ pub fn check_data_integrity(facts: &ClusterDiagnostics) -> Vec<Finding> {
         Some(finding.with_advice(advice.0, advice.1))
     };
     facts.nodes.iter().filter_map(check_node).collect()
+}
+
+/// Warns about nodes whose files still hold deleted events after `storage.dropped_leaves_within`.
+pub fn check_erasure(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let check_node = |node: &NodeDiagnostics| {
+        let delay = erasure_delay(&node.report()?.response.metrics)?;
+        let message = format!(
+            "deleted events are still on disk {} after storage.dropped_leaves_within",
+            human::format_approx_duration(delay)
+        );
+        let finding = Finding::new(Check::Data, Verdict::Warning, message)
+            .at_node(&node.topology_entry.region, node.topology_entry.id);
+        Some(finding.with_advice(
+            "Look for a shard without a majority, damaged data, a full disk or a wrong clock",
+            "docs/operate/runbook.md#meridiandiskerasureoverdue",
+        ))
+    };
+    facts.nodes.iter().filter_map(check_node).collect()
+}
+
+/// Returns how late a node is in removing deleted data, if that exceeds the grace period.
+fn erasure_delay(metrics: &str) -> Option<Duration> {
+    let (_, age) = gauge_values(metrics, "meridian_volume_dead_age_seconds").next()?;
+    let (_, limit) = gauge_values(metrics, "meridian_volume_dead_age_limit_seconds").next()?;
+    let delay = Duration::from_secs(age.saturating_sub(limit));
+    (delay > ERASURE_GRACE_PERIOD).then_some(delay)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn erasure_is_overdue_an_hour_after_the_limit() {
+        let delay_at = |age: u64| {
+            erasure_delay(&format!(
+                "meridian_volume_dead_age_seconds {age}\nmeridian_volume_dead_age_limit_seconds 60\n"
+            ))
+        };
+        assert_eq!([0, 3660, 3661].map(delay_at), [None, None, Some(Duration::from_secs(3601))]);
+        assert_eq!(erasure_delay(""), None, "an older node has no such gauges");
+    }
 }

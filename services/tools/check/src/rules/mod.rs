@@ -35,6 +35,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         links::check_links,
         tenants::check_survival,
         disks::check_data_integrity,
+        disks::check_erasure,
         compaction::check_compaction,
         tiering::check_tiering,
         zones::check_zone_survival,

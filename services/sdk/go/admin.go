@@ -4,12 +4,17 @@ package meridian
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/google/uuid"
+	"google.golang.org/grpc/codes"
 
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
+
+// Feature level of release 0.3.0, which added regions, priorities and homes to streams.
+const placementFeatureLevel = 13
 
 // EnsureStream creates a stream if it does not exist, and returns it. An existing stream is accepted whatever its settings are, and needs
 // only the permission to view it. Several processes may call EnsureStream at the same time.
@@ -24,11 +29,33 @@ func (c *Client) EnsureStream(ctx context.Context, stream string, settings *meri
 		if ReasonOf(err) != ReasonStreamNotFound {
 			return found.GetStream(), err
 		}
+		if err := c.checkPlacementSupported(ctx, stream, settings); err != nil {
+			return nil, err
+		}
 		created, err := streams.CreateStream(ctx, &meridianv1.CreateStreamRequest{Stream: name, Settings: settings})
 		// Another process may have created the stream, and the node may not know it yet.
 		if ReasonOf(err) != ReasonStreamExists || time.Since(startedAt) >= max(c.retryTimeout, defaultRetryTimeout) {
 			return created.GetStream(), err
 		}
+	}
+}
+
+// checkPlacementSupported fails if the settings have regions, a priority or a home, and an older node might ignore them.
+func (c *Client) checkPlacementSupported(ctx context.Context, stream string, settings *meridianv1.StreamSettings) error {
+	priority := settings.GetPriority()
+	hasPriority := priority == meridianv1.StreamPriority_STREAM_PRIORITY_LOW || priority == meridianv1.StreamPriority_STREAM_PRIORITY_HIGH
+	if len(settings.GetRegions().GetNames()) == 0 && !hasPriority && settings.GetHome() == nil {
+		return nil
+	}
+	topology, err := meridianv1.NewClusterServiceClient(c).GetTopology(ctx, &meridianv1.GetTopologyRequest{})
+	if err != nil || topology.GetSupportedFeatureLevel() >= placementFeatureLevel {
+		return err
+	}
+	return &Error{
+		Reason:  ReasonVersionUnsupported,
+		Message: fmt.Sprintf("cannot set the regions, priority or home of stream %s: a node is older than release 0.3.0", stream),
+		Advice:  "Upgrade all nodes.",
+		Code:    codes.FailedPrecondition,
 	}
 }
 

@@ -171,7 +171,7 @@ func (n *node) WhoAmI(context.Context, *meridianv1.WhoAmIRequest) (*meridianv1.W
 }
 
 func (n *node) GetTopology(context.Context, *meridianv1.GetTopologyRequest) (*meridianv1.GetTopologyResponse, error) {
-	return &meridianv1.GetTopologyResponse{Node: 1, Region: regionName}, nil
+	return &meridianv1.GetTopologyResponse{Node: 1, Region: regionName, SupportedFeatureLevel: 14}, nil
 }
 
 func rejection(reason string, code codes.Code, format string, values ...any) *meridian.Error {

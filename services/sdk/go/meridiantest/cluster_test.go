@@ -220,6 +220,33 @@ func TestEnsureStreamAcceptsOtherSettings(t *testing.T) {
 	})
 }
 
+func TestEnsureStreamRejectsSettingsThatAnOldNodeIgnores(t *testing.T) {
+	for _, settings := range []*meridianv1.StreamSettings{
+		{Partitions: 1, Regions: &meridianv1.StreamRegions{Names: []string{"eu"}}},
+		{Partitions: 1, Priority: meridianv1.StreamPriority_STREAM_PRIORITY_HIGH},
+		{Partitions: 1, Home: &meridianv1.HomeSettings{}},
+	} {
+		run(t, 1, func(f fixture) {
+			old := f.Client(meridian.WithDialOptions(grpc.WithChainUnaryInterceptor(
+				func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+					err := invoke(ctx, method, request, response, conn, options...)
+					if topology, ok := response.(*meridianv1.GetTopologyResponse); ok {
+						topology.SupportedFeatureLevel = 0
+					}
+					return err
+				})))
+			// The second call would find the stream if the first had created it.
+			for range 2 {
+				if _, err := old.EnsureStream(f.t.Context(), "payments", settings); meridian.ReasonOf(err) != meridian.ReasonVersionUnsupported {
+					f.t.Errorf("got %v for %v", err, settings)
+				}
+			}
+			must(old.EnsureStream(f.t.Context(), "plain", &meridianv1.StreamSettings{Partitions: 1}))
+			must(f.client.EnsureStream(f.t.Context(), "payments", settings))
+		})
+	}
+}
+
 func TestCallsRetryStatusesOfProxies(t *testing.T) {
 	run(t, 1, func(f fixture) {
 		failures := []codes.Code{codes.Canceled, codes.Unknown, codes.Internal, codes.Unavailable, codes.OK}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from meridian_sdk import Json, PublishError, SettingsError
+from meridian_sdk import Json, MeridianError, PublishError, SettingsError, proto
 
 
 class Order:
@@ -34,3 +34,18 @@ def test_unknown_setting_lists_the_valid_ones(client, call):
     method, *names = call.split()
     with pytest.raises(SettingsError, match=r"max_retries.*the settings are .*(max_tries|retention_ms)"):
         getattr(client, method)(*names, max_retries=3)
+
+
+@pytest.mark.parametrize(
+    "setting", [{"regions": {"names": ["eu"]}}, {"priority": proto.STREAM_PRIORITY_HIGH}, {"home": {"region": "eu"}}]
+)
+@pytest.mark.parametrize("call", ["ensure_stream new", "create_stream new", "update_stream s"])
+def test_setting_that_an_old_node_ignores_is_rejected(client, intercept, call, setting):
+    method, name = call.split()
+    client.create_stream("supported", **setting)
+    intercept(proto.GetTopologyRequest, lambda *_: iter([proto.GetTopologyResponse(node=1, region="fake")]))
+    client.create_stream("plain")
+    before = client.list_streams()
+    with pytest.raises(MeridianError, match=r"VERSION_UNSUPPORTED.*older than release 0\.3\.0"):
+        getattr(client, method)(name, **setting)
+    assert client.list_streams() == before

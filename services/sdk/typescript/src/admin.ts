@@ -5,9 +5,10 @@ import { create, type DescMessage, type DescMethod, type MessageInitShape } from
 import { checkFilter, filterOf } from './consume/filter.js';
 import { type Start, startOf } from './consume/subscription.js';
 import { hasReason, inRange, MeridianError, protocolError, settingsError } from './errors.js';
+import { ClusterService } from './gen/meridian/v1/cluster_pb.js';
 import { type Group, type GroupLag, GroupLagSchema, GroupService } from './gen/meridian/v1/groups_pb.js';
 import { QueueService, QueueSettingsSchema } from './gen/meridian/v1/queues_pb.js';
-import { type Stream, StreamService, StreamSettingsSchema } from './gen/meridian/v1/streams_pb.js';
+import { type Stream, StreamPriority, StreamService, StreamSettingsSchema } from './gen/meridian/v1/streams_pb.js';
 import type { RequestOf, ResponseOf } from './net/call.js';
 import { type Cluster, type Node, RegionPin } from './net/cluster.js';
 import { attemptTimeout, type Deadline, type TimeoutOptions, withDeadline } from './net/deadline.js';
@@ -17,6 +18,8 @@ const [groups, queues] = [GroupService.method, QueueService.method];
 const streams = StreamService.method;
 /** Number of retries for which a node may not know a stream that another client has just created. */
 const ENSURE_RETRIES = 8;
+/** Feature level of release 0.3.0, which added regions, priorities and homes to streams. */
+const PLACEMENT_FEATURE_LEVEL = 13;
 
 /** The settings of a stream. Fields of 64 bits, such as `retentionMs`, are bigints. */
 export type StreamSettings = MessageInitShape<typeof StreamSettingsSchema>;
@@ -127,6 +130,7 @@ export class Admin {
   updateStream(name: string, changes: StreamSettings, options?: TimeoutOptions): Promise<Stream> {
     this.#warnOfUnknown(`stream ${name}`, StreamSettingsSchema, changes);
     return withDeadline('updateStream', options, async (deadline) => {
+      await this.#checkPlacementSupported(name, changes, deadline);
       const { settings, version } = await this.#getStream(name, deadline);
       const request = {
         stream: this.cluster.ref(name),
@@ -235,7 +239,18 @@ export class Admin {
     return streamOf(await this.cluster.call(streams.getStream, { stream: this.cluster.ref(name) }, deadline));
   }
 
+  /** Fails if the settings have regions, a priority or a home, and an older node might ignore them. */
+  async #checkPlacementSupported(name: string, settings: StreamSettings, deadline: Deadline): Promise<void> {
+    const hasPriority = settings.priority === StreamPriority.LOW || settings.priority === StreamPriority.HIGH;
+    if (!settings.regions?.names?.length && !hasPriority && !settings.home) return;
+    const topology = await this.cluster.call(ClusterService.method.getTopology, {}, deadline);
+    if (topology.supportedFeatureLevel >= PLACEMENT_FEATURE_LEVEL) return;
+    const message = `cannot set the regions, priority or home of stream ${name}: a node is older than release 0.3.0`;
+    throw new MeridianError('VERSION_UNSUPPORTED', `${message}; upgrade all nodes`);
+  }
+
   async #createStream(name: string, settings: StreamSettings, deadline: Deadline): Promise<Stream> {
+    await this.#checkPlacementSupported(name, settings, deadline);
     const request = { stream: this.cluster.ref(name), settings: { ...settings, partitions: settings.partitions ?? 1 } };
     const stream = streamOf(await this.cluster.call(streams.createStream, request, deadline));
     if (!settings.home || stream.home) return stream;

@@ -2,6 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
+import { StreamPriority } from '../src/gen/meridian/v1/streams_pb.js';
 import { jsonSchema, MeridianError } from '../src/index.js';
 import { collect, setUp } from './support.js';
 
@@ -46,6 +47,27 @@ test('ensureStream and ensureQueue reject an unknown setting, and create nothing
   await assert.rejects(admin.getStream('new'), { reason: 'STREAM_NOT_FOUND' });
   const { settings } = await admin.ensureStream('new', { partitions: 2, home: { globalOrder: true } });
   assert.equal((await admin.ensureStream('copy', settings)).settings?.partitions, 2);
+});
+
+test('stream settings that an old node ignores are rejected', async (t) => {
+  const { client, control } = await setUp(t);
+  // An empty message reports no feature level, like release 0.2.0.
+  control.fault = (method, _, listener) => {
+    if (method !== 'GetTopology') return false;
+    setImmediate(() => {
+      listener.onMessage(Buffer.alloc(0));
+      listener.onEnd(undefined);
+    });
+    return true;
+  };
+  const tooOld = { reason: 'VERSION_UNSUPPORTED', message: /older than release 0\.3\.0/ };
+  for (const settings of [{ regions: { names: ['eu'] } }, { priority: StreamPriority.HIGH }, { home: {} }]) {
+    await assert.rejects(client.admin.createStream('new', settings), tooOld);
+    await assert.rejects(client.admin.ensureStream('new', settings), tooOld);
+    await assert.rejects(client.admin.updateStream('s', settings), tooOld);
+  }
+  await assert.rejects(client.admin.getStream('new'), { reason: 'STREAM_NOT_FOUND' });
+  assert.equal((await client.admin.createStream('new')).name?.stream, 'new');
 });
 
 test('createStream and putQueue only warn about an unknown setting', async (t) => {

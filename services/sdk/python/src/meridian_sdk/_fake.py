@@ -77,7 +77,7 @@ class FakeNode:
             case proto.WhoAmIRequest():
                 yield proto.WhoAmIResponse(tenant="default")
             case proto.GetTopologyRequest():
-                yield proto.GetTopologyResponse(node=1, region="fake")
+                yield proto.GetTopologyResponse(node=1, region="fake", supported_feature_level=14)
             case proto.CreateStreamRequest(stream=name, settings=settings):
                 home = settings.home if settings.HasField("home") else None
                 yield proto.CreateStreamResponse(stream=self.create(name.stream, settings.partitions, home).row)

@@ -36,6 +36,8 @@ from .worker import AsyncQueueWorker, QueueWorker, WorkerOptions
 
 # A node may learn of a stream that another instance has created only after a moment.
 _ENSURE_TRIES = 8
+# Feature level of release 0.3.0, which added regions, priorities and homes to streams.
+_PLACEMENT_FEATURE_LEVEL = 13
 
 
 def _settings(message_type: type[M], /, **settings: Any) -> M:
@@ -131,13 +133,25 @@ class AsyncClient(AsyncHandle):
             scope.tenant = await self._waiter.run(self._cluster.tenant(deadline))
         return await self._waiter.run(self._cluster.call(copy, deadline))
 
+    async def _check_placement_supported(self, name: str, settings: proto.StreamSettings, deadline: Deadline) -> None:
+        """Fails if the settings have regions, a priority or a home, and an older node might ignore them."""
+        has_priority = settings.priority in (proto.STREAM_PRIORITY_LOW, proto.STREAM_PRIORITY_HIGH)
+        if not (settings.regions.names or has_priority or settings.HasField("home")):
+            return
+        topology = await self.call(proto.GetTopologyRequest(), timeout=deadline.left)
+        if topology.supported_feature_level < _PLACEMENT_FEATURE_LEVEL:
+            message = f"cannot set the regions, priority or home of stream {name}: a node is older than release 0.3.0"
+            raise MeridianError(Reason.VERSION_UNSUPPORTED, f"{message}; upgrade all nodes")
+
     async def create_stream(
         self, /, name: str, partitions: int = 1, *, timeout: float | None = None, **settings: Any
     ) -> proto.Stream:
         """Creates a stream, unless it exists with the same settings: the fields of `proto.StreamSettings`."""
         wanted = _settings(proto.StreamSettings, partitions=partitions, **settings)
         request = proto.CreateStreamRequest(stream=proto.StreamRef(stream=name), settings=wanted)
-        response = await self.call(request, timeout=timeout)
+        deadline = deadline_after(timeout)
+        await self._check_placement_supported(name, wanted, deadline)
+        response = await self.call(request, timeout=deadline.left)
         if wanted.HasField("home") and not response.stream.HasField("home"):
             message = f"stream {name} has no home, because a node older than release 0.3.0 ignored it"
             raise MeridianError(Reason.VERSION_UNSUPPORTED, f"{message}; upgrade all nodes, then recreate the stream")
@@ -179,6 +193,7 @@ class AsyncClient(AsyncHandle):
         """Changes the given fields of `proto.StreamSettings`, and keeps the others. None clears a field."""
         deadline = deadline_after(timeout)
         changes, stream = _settings(proto.StreamSettings, **settings), await self.get_stream(name, timeout=timeout)
+        await self._check_placement_supported(name, changes, deadline)
         # An unset home is kept. The current one would be rejected if it moves before the update arrives.
         for field in (*settings, "home"):
             stream.settings.ClearField(field)

@@ -179,7 +179,7 @@ export class MemoryServer {
 
   readonly #handlers: AllHandlers = {
     whoAmI: (_, call) => call.send({ tenant: 'default' }),
-    getTopology: (_, call) => call.send({ node: 1, region: REGION }),
+    getTopology: (_, call) => call.send({ node: 1, region: REGION, supportedFeatureLevel: 14 }),
     createStream: ({ stream, settings }, call) =>
       call.send({ stream: this.createStream(stream?.stream ?? '', settings).row }),
     getStream: ({ stream }, call) => call.send({ stream: this.stream(stream).row }),

@@ -1,5 +1,7 @@
 //! The data collected from a cluster for `meridian check`. Anything that could not be collected is absent.
 
+use std::collections::BTreeMap;
+
 use meridian_connect::names::NodeNames;
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{
@@ -7,7 +9,14 @@ use meridian_sdk::v1::{
     Node, NodeCondition, Stream, Tenant, WorldRegion,
 };
 
-use super::group_scopes::GroupScopes;
+/// The groups and queues that the caller may view, each named `TENANT/STREAM@GROUP`.
+#[derive(Debug, Default)]
+pub struct GroupScopes {
+    /// Each regional group, with the regions that have a group of that name.
+    pub regional: BTreeMap<String, Vec<String>>,
+    /// The global groups that have no majority lease. Empty if the cluster cannot grant such leases.
+    pub without_lease: Vec<String>,
+}
 
 /// Everything collected about a cluster's regions and nodes.
 pub struct ClusterDiagnostics {

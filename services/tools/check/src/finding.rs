@@ -95,6 +95,15 @@ pub struct Measurement {
 }
 
 impl Finding {
+    /// Returns a warning that lists the first of `names`, unless there are none.
+    pub fn warning_about(check: Check, fault: &str, names: &[String]) -> Option<Self> {
+        const MAX_LISTED_NAMES: usize = 10;
+        let (first, others) = names.split_at(names.len().min(MAX_LISTED_NAMES));
+        let rest = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        let message = format!("{fault}: {}{rest}", meridian_types::listed(first));
+        (!names.is_empty()).then(|| Self::new(check, Verdict::Warning, message))
+    }
+
     /// Creates a finding for the whole cluster.
     pub fn new(check: Check, verdict: Verdict, found: impl Into<String>) -> Self {
         Self {

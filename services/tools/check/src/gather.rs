@@ -17,9 +17,9 @@ use meridian_terminal::exit::CommandFailure;
 use meridian_types::{Clock as _, NodeId, SystemClock, TenantName};
 
 use super::facts::{
-    ClockReading, ClusterDiagnostics, NoReportReason, NodeDiagnostics, NodeReport, RegionDiagnostics,
+    ClockReading, ClusterDiagnostics, GroupScopes, NoReportReason, NodeDiagnostics, NodeReport,
+    RegionDiagnostics,
 };
-use super::group_scopes::GroupScopes;
 
 /// Maximum number of extra clock readings taken to get the uncertainty within `MAX_CLOCK_UNCERTAINTY_MS`.
 const MAX_CLOCK_READ_RETRIES: usize = 2;

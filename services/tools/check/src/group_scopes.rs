@@ -9,21 +9,12 @@ use meridian_sdk::v1::{GroupScope, GroupSummary, Tenant};
 use meridian_types::TenantName;
 use meridian_types::feature_level::FeatureLevel;
 
-use super::facts::ClusterDiagnostics;
+use super::facts::{ClusterDiagnostics, GroupScopes};
 
 /// Number of tenants whose groups are read at the same time.
 const MAX_CONCURRENT_TENANTS: usize = 16;
 /// Number of regions and witnesses that a majority lease needs.
 const MIN_LEASE_VOTERS: usize = 3;
-
-/// The groups and queues that the caller may view, each named `TENANT/STREAM@GROUP`.
-#[derive(Debug, Default)]
-pub struct GroupScopes {
-    /// Each regional group, with the regions that have a group of that name.
-    pub regional: BTreeMap<String, Vec<String>>,
-    /// The global groups that have no majority lease. Empty if the cluster cannot grant such leases.
-    pub without_lease: Vec<String>,
-}
 
 /// Collects [`ClusterDiagnostics::group_scopes`]. A support bundle omits it, because it names streams.
 pub async fn gather_group_scopes(

@@ -3,18 +3,15 @@
 
 use meridian_types::listed;
 
-use super::super::facts::ClusterDiagnostics;
-use super::super::finding::{Check, Finding, Verdict};
-use super::super::group_scopes::GroupScopes;
-
-/// Maximum number of groups that one finding names.
-const MAX_LISTED_GROUPS: usize = 10;
+use super::super::facts::{ClusterDiagnostics, GroupScopes};
+use super::super::finding::{Check, Finding};
 
 pub fn check_group_scopes(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let GroupScopes { regional, without_lease } = &facts.group_scopes;
     let repeated = regional.iter().filter(|(_, regions)| regions.len() > 1);
     let repeated: Vec<String> =
         repeated.map(|(name, regions)| format!("{name} ({})", listed(regions))).collect();
+    let warn = |risk: &str, groups: &[String]| Finding::warning_about(Check::GroupScope, risk, groups);
     let findings = [
         warn("regional groups or queues exist in several regions, each of which processes every event", &repeated)
             .map(|finding| {
@@ -33,10 +30,4 @@ pub fn check_group_scopes(facts: &ClusterDiagnostics) -> Vec<Finding> {
         }),
     ];
     findings.into_iter().flatten().collect()
-}
-
-fn warn(risk: &str, groups: &[String]) -> Option<Finding> {
-    let more = if groups.len() > MAX_LISTED_GROUPS { ", …" } else { "" };
-    let message = format!("{risk}: {}{more}", listed(groups.iter().take(MAX_LISTED_GROUPS)));
-    (!groups.is_empty()).then(|| Finding::new(Check::GroupScope, Verdict::Warning, message))
 }

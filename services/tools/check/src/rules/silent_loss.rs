@@ -6,13 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{Stream, StreamSettings, stream_region};
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::listed;
 use meridian_types::settings::{OnRegionsTimeout, Setting as _};
 
 use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
-use super::super::finding::{Check, Finding, Verdict};
+use super::super::finding::{Check, Finding};
 
-const MAX_LISTED_NAMES: usize = 10;
 /// The retention of a dead-letter stream that a queue creates.
 const DEFAULT_DEAD_LETTER_RETENTION_MS: u64 = 14 * 24 * 3_600_000;
 /// A group is at risk once its lag exceeds this share of its stream's retention.
@@ -20,7 +18,8 @@ const MAX_LAG_SHARE_OF_RETENTION: f64 = 0.8;
 
 pub fn check_data_loss(facts: &ClusterDiagnostics) -> Vec<Finding> {
     let warn = |fault: &str, names: Vec<String>, advice: &str, manual: &'static str| {
-        warning(Check::DataLoss, fault, &names).map(|finding| finding.with_advice(advice, manual))
+        Finding::warning_about(Check::DataLoss, fault, &names)
+            .map(|finding| finding.with_advice(advice, manual))
     };
     let findings = [
         warn(
@@ -81,7 +80,8 @@ pub fn check_kafka_topics(facts: &ClusterDiagnostics) -> Vec<Finding> {
         return Vec::new();
     }
     let warn = |fault: &str, names: Vec<String>, advice: &str, manual: &'static str| {
-        warning(Check::KafkaTopics, fault, &names).map(|finding| finding.with_advice(advice, manual))
+        Finding::warning_about(Check::KafkaTopics, fault, &names)
+            .map(|finding| finding.with_advice(advice, manual))
     };
     let split_streams = facts.streams.iter().filter(|stream| has_topic_per_region(facts, stream));
     let split_names: BTreeSet<(&str, &str)> = split_streams.map(name_of).collect();
@@ -119,14 +119,6 @@ pub fn check_kafka_topics(facts: &ClusterDiagnostics) -> Vec<Finding> {
         ),
     ];
     findings.into_iter().flatten().collect()
-}
-
-/// Returns a warning that lists the first of `names`, unless there are none.
-fn warning(check: Check, fault: &str, names: &[String]) -> Option<Finding> {
-    let (first, others) = names.split_at(names.len().min(MAX_LISTED_NAMES));
-    let rest = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
-    let message = format!("{fault}: {}{rest}", listed(first));
-    (!names.is_empty()).then(|| Finding::new(check, Verdict::Warning, message))
 }
 
 /// Returns a stream's tenant and name.

@@ -16,11 +16,11 @@ use meridian_sdk::v1::{
 };
 
 use super::super::facts::{
-    ClockReading, ClusterDiagnostics, NoReportReason, NodeDiagnostics, NodeReport, RegionDiagnostics,
+    ClockReading, ClusterDiagnostics, GroupScopes, NoReportReason, NodeDiagnostics, NodeReport,
+    RegionDiagnostics,
 };
 use super::super::finding::Verdict::{Ok as Fine, Problem, Warning};
 use super::super::finding::{Check, Finding, Verdict};
-use super::super::group_scopes::GroupScopes;
 use super::evaluate_checks;
 
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];

@@ -120,6 +120,14 @@ impl QueueHandle {
             })?;
         self.wait_persisted(ticket).await?;
         let response = self.explain_if_before_queue_start(position, response);
+        // A dead letter outlives its event, so look for it before consulting the log.
+        if matches!(response.state(), State::Done | State::Lost)
+            && dead_letters > 0
+            && let Some(letter) = self.find_dead_letter(position).await?
+        {
+            let (state, tries, reason) = (State::Dead.into(), letter.tries, letter.failure_reason);
+            return Ok(v1::GetQueuedEventResponse { state, tries, reason, ..response });
+        }
         let is_lost_if_compacted = response.state() == State::Waiting
             && self.manager.is_compacted_hole_lost(&self.group_cell, position.lane, position.offset.plus(1));
         let compacted_state = if is_lost_if_compacted { State::Lost } else { State::NoEvent };
@@ -135,15 +143,6 @@ impl QueueHandle {
             return Ok(withheld);
         }
         let status = match response.state() {
-            State::Done | State::Lost if dead_letters > 0 => match self.find_dead_letter(position).await? {
-                Some(letter) => v1::GetQueuedEventResponse {
-                    state: State::Dead.into(),
-                    tries: letter.tries,
-                    reason: letter.failure_reason,
-                    ..response
-                },
-                None => response,
-            },
             // The queue may not track an event that was never delivered, so look in the log to see whether the event
             // exists and is delayed.
             State::Waiting if response.tries == 0 && !is_redriven && !is_scheduled => {

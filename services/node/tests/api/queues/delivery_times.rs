@@ -232,6 +232,24 @@ async fn compacted_job_is_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_letter_is_reported_after_its_event_is_compacted() {
+    simulate!();
+    let cleanup_policy = v1::CleanupPolicy::Compact.into();
+    let settings =
+        v1::StreamSettings { cleanup_policy, max_compaction_lag_ms: Some(100), ..Default::default() };
+    let (nodes, clock, _) = start(&["us"], settings).await;
+    let node = &nodes[0];
+    publish(node, &[("a", "rejected", 0)]).await;
+    let jobs = receive(queue_client(node), receive_request("a")).await.unwrap();
+    settle_event(queue_client(node), &jobs[0], Outcome::Reject("invalid".into())).await.unwrap();
+    publish(node, &[("a", "replaced", clock.in_hours(1))]).await;
+    publish(node, &[("a", "latest", 0)]).await;
+    wait_until("both jobs are compacted", async || explain(node, 1).await.state() == State::Lost).await;
+    let status = explain(node, 0).await;
+    assert_eq!((status.state(), status.reason.as_str()), (State::Dead, "invalid"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_that_are_compacted_before_they_are_read_are_lost() {
     simulate!();
     let cleanup_policy = v1::CleanupPolicy::Compact.into();

@@ -66,6 +66,7 @@ awk -v folder="$work/steps" '
 
 # Boots all three hosts.
 boot_all() {
+    mkdir -p /run/netns
     mount -t tmpfs tmpfs /run/netns
     ip link add hosts type bridge
     ip link set hosts up

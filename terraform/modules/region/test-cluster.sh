@@ -54,7 +54,7 @@ cloud_init_modules: [write-files]
 cloud_config_modules: [runcmd]
 cloud_final_modules: [scripts-user]
 END_OF_CONFIGURATION
-mkdir -p /run/systemd/nspawn "$work/www"
+mkdir -p /run/netns /run/systemd/nspawn "$work/www"
 mount -t tmpfs tmpfs /run/systemd/nspawn
 mount -t tmpfs tmpfs /run/netns
 ip link add hosts type bridge

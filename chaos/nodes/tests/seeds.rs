@@ -299,12 +299,16 @@ fn features_keep_idempotency_keys_through_moves_and_expiry() {
 }
 
 #[test]
-fn features_keep_idempotency_keys_for_their_window_and_through_conversions() {
+fn features_keep_idempotency_keys_for_their_window() {
     next_seed_reaches(
         "1000239",
         &["3 x 1", "survives", "short window, Idempotency on Home"],
         &["idempotency: duplicate from an earlier home", "idempotency: expired key stored again"],
     );
+}
+
+#[test]
+fn features_keep_idempotency_keys_through_conversions() {
     next_seed_reaches(
         "1000916",
         &["3 conversions", "last to Home", "Idempotency"],

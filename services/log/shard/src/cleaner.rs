@@ -103,6 +103,9 @@ pub(crate) struct VolumeCleaner {
     files_to_compact: Vec<u64>,
     /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
     passes_awaiting_compaction_by_file: HashMap<u64, u32>,
+    /// For each file with dead data, the earliest time of a pass that saw it. The index can have a later time, if a clock
+    /// was ahead when the data was written or deleted.
+    dead_data_seen_at_by_file: HashMap<u64, Timestamp>,
     /// Files that could not be compacted, each with its next retry time and current backoff.
     compaction_retries_by_file: HashMap<u64, (Instant, Duration)>,
     retention_clock: RetentionClock,
@@ -152,6 +155,7 @@ impl VolumeCleaner {
             files_to_compact,
             release_time_by_file: BTreeMap::new(),
             passes_awaiting_compaction_by_file: HashMap::new(),
+            dead_data_seen_at_by_file: HashMap::new(),
             compaction_retries_by_file,
             retention_clock,
             throttle,
@@ -482,6 +486,10 @@ impl VolumeCleaner {
     ) -> Vec<u64> {
         let blocking_files = self.writer.files_to_compact_for_header_space();
         let mut dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
+        let seen_at =
+            |file: &u64| self.dead_data_seen_at_by_file.get(file).map_or(now, |time| now.min(*time));
+        self.dead_data_seen_at_by_file =
+            dead_bytes_by_file.keys().map(|file| (*file, seen_at(file))).collect();
         for (file, length) in self.reader.volume().file_numbers_and_lengths() {
             if blocking_files.as_ref().is_some_and(|files| files.contains(&file)) {
                 dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, dead_since: now });
@@ -527,7 +535,7 @@ impl VolumeCleaner {
                         && !is_still_expiring(*file, dead))
             };
             has_enough_dead_data
-                || self.is_compaction_overdue(dead)
+                || self.is_compaction_overdue(*file, dead)
                 || blocking_files.as_ref().is_some_and(|files| files.contains(file))
         });
         self.passes_awaiting_compaction_by_file = passes_waited_by_file;
@@ -546,9 +554,11 @@ impl VolumeCleaner {
     }
 
     /// Returns whether the dead data is older than `max_dead_data_age`.
-    fn is_compaction_overdue(&self, dead: &DeadBytes) -> bool {
+    fn is_compaction_overdue(&self, file: u64, dead: &DeadBytes) -> bool {
+        let seen_at = self.dead_data_seen_at_by_file.get(&file);
+        let dead_since = seen_at.map_or(dead.dead_since, |time| dead.dead_since.min(*time));
         self.pass_started_at.0
-            >= dead.dead_since.0.saturating_add(duration_to_millis(self.config.max_dead_data_age))
+            >= dead_since.0.saturating_add(duration_to_millis(self.config.max_dead_data_age))
     }
 
     /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
@@ -618,7 +628,7 @@ impl VolumeCleaner {
     pub fn should_release_compacted_files(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
         let is_overdue = |file: &u64| match dead_bytes_by_file.get(file) {
-            Some(dead) => self.is_compaction_overdue(dead),
+            Some(dead) => self.is_compaction_overdue(*file, dead),
             None => {
                 !self.sparse_files.can_wait(*file, self.config.max_dead_data_age)
                     || self

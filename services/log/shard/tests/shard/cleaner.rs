@@ -325,6 +325,29 @@ fn files_sealed_early_by_releases_do_not_accumulate() {
 }
 
 #[test]
+fn data_that_was_deleted_while_the_clock_was_ahead_leaves_the_disk_on_time() {
+    let mut node = SimNode::new(4);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("a shard");
+        for sequence in 0..2 {
+            shard.publish(build_publish(partition_in_shard(0), sequence, 1, 0)).await.expect("an ack");
+        }
+        process.index.trim(test_lane(), Offset(1), Timestamp(u64::MAX / 2)).expect("an index");
+        let file = *process.index.dead_bytes_by_file().keys().next().expect("a file with dead data");
+        let config = CleanerConfig { max_dead_data_age: Duration::from_millis(50), ..FAST_CLEANER };
+        let is_removed = |process: &NodeProcess| !process.index.dead_bytes_by_file().contains_key(&file);
+        clean_with_config_until(&process, config, size_limit_retention(u64::MAX), is_removed).await;
+        assert_eq!(retained_lane_contents(&process).2.len(), 1);
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+#[test]
 fn padding_is_reclaimed_and_compaction_then_stops() {
     let mut node = SimNode::new(5);
     let runtime = runtime();

@@ -441,6 +441,13 @@ impl GroupRequestContext<'_> {
         if let Some(queue_state) = &mut queue_state {
             queue_state.queue.take_over_from_other_region(group.term);
         }
+        // The log shows where a consumer group resumes. A whole cursor can be too long for a log line.
+        let is_consumer_group = queue_state.is_none();
+        let offset_sum = is_consumer_group.then(|| {
+            group.resume_cursor(|_| true).lanes().map(|(_, next)| next.0).fold(0, u64::saturating_add)
+        });
+        let last_commit_ms = is_consumer_group.then(|| group.last_commit_time().0);
+        let stream_id = self.id.stream.0;
         let ticket = {
             let mut state = self.state()?;
             // Check again, because the active region may have renewed its claim on the group.
@@ -450,10 +457,12 @@ impl GroupRequestContext<'_> {
                 return Err(Obstacle::StillActive);
             }
             if is_exact {
-                tracing::info!(group = %self.id.name, %from, "a global group or queue was handed over to this region with all its state");
+                tracing::info!(group = %self.id.name, %from, stream_id, offset_sum, "a global group or queue was handed over to this region with all its state");
             } else {
-                tracing::warn!(group = %self.id.name, %from, "a global group is failing over to this region without a handover; \
-                 work whose commits or acknowledgements were not mirrored will be repeated");
+                tracing::warn!(group = %self.id.name, %from, stream_id, offset_sum, last_commit_ms,
+                 "a global group is failing over to this region without a handover; \
+                 work whose commits or acknowledgements were not mirrored will be repeated, \
+                 including transactions that wrote to ordinary or ordered streams");
             }
             (state.group, state.queue_state, state.active_region) =
                 (Some(group), queue_state, ActiveRegion::Local);

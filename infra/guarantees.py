@@ -19,7 +19,7 @@ CHECKS_COLUMN = "Checked by"
 # Each simulation's sources, and the file among them that declares `enum Invariant`.
 SIMULATIONS = {"chaos/nodes/src": "violation.rs", "chaos/sim/src": "check/mod.rs"}
 # These files list invariants without checking them.
-NOT_CHECKERS = ("known_failures.rs", "mutants.rs", "*tests.rs")
+NOT_CHECKERS = ("mutants.rs", "*tests.rs")
 
 COMMENT_OR_LITERAL = re.compile(
     r"""//[^\n]* | /\*.*?\*/ | \bb?r(\#*)".*?"\1 | "(?:\\.|[^"\\])*" | '(?:\\.|[^'\\])'""", re.DOTALL | re.VERBOSE

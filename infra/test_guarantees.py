@@ -13,7 +13,7 @@ FILES = {
     guarantees.PAGE: HEADER + "| A crash | `EventsSurvive`, `survives_a_kill` |\n",
     "services/node/tests/api/main.rs": "mod kills;\n",
     TEST: "#[test]\nfn survives_a_kill() {}\n",
-    "chaos/nodes/src/main.rs": "mod events;\nmod known_failures;\nmod violation;\n",
+    "chaos/nodes/src/main.rs": "mod events;\nmod mutants;\nmod violation;\n",
     "chaos/nodes/src/violation.rs": "pub enum Invariant {\n    /// Unlike Progress.\n    EventsSurvive,\n}\n",
     CHECKER: RAISE,
 }
@@ -90,7 +90,7 @@ class GuaranteesTest(unittest.TestCase):
             "#[cfg(test)]\nmod tests {\n    fn a() {\n    }\n    fn b() { EventsSurvive.violated(detail) }\n}\n",
         ):
             self.assert_error({CHECKER: source}, "no checker in chaos/nodes/src raises the invariant EventsSurvive")
-        for other in ("chaos/nodes/src/known_failures.rs", "chaos/sim/src/lib.rs"):
+        for other in ("chaos/nodes/src/mutants.rs", "chaos/sim/src/lib.rs"):
             self.assert_error({CHECKER: "", other: RAISE}, "no checker")
 
     def test_an_invariant_must_be_declared(self):

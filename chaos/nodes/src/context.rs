@@ -1,7 +1,7 @@
 //! A workload's view of the cluster and of the run.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -13,12 +13,11 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 use crate::node::KAFKA_PORT;
 use crate::plan::{Action, StreamKind};
-use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 
 /// The time after the last fault in which every workload must finish.
 const PROGRESS_BOUND: Duration = Duration::from_secs(120);
-const INEXACT_TAKEOVER_WARNING: &str = "a global group is failing over to this region";
+pub const INEXACT_TAKEOVER_WARNING: &str = "a global group is failing over to this region";
 
 pub struct Context {
     pub cluster: Rc<Cluster>,
@@ -29,7 +28,6 @@ pub struct Context {
     pub tenant: &'static str,
     api_key: Option<String>,
     initial_partitions: RefCell<BTreeMap<String, u32>>,
-    circumstances: RefCell<BTreeSet<Circumstance>>,
 }
 
 impl Context {
@@ -37,15 +35,7 @@ impl Context {
         let tenants = cluster.tenants();
         let tenant = tenants[index % tenants.len()];
         let api_key = std::fs::read_to_string(format!("{tenant}.key")).ok().map(|key| key.trim().to_owned());
-        Self {
-            cluster,
-            index,
-            kind_override: None,
-            tenant,
-            api_key,
-            initial_partitions: RefCell::default(),
-            circumstances: RefCell::default(),
-        }
+        Self { cluster, index, kind_override: None, tenant, api_key, initial_partitions: RefCell::default() }
     }
 
     pub fn with_kind(&self, kind: StreamKind) -> Self {
@@ -148,10 +138,6 @@ impl Context {
         self.cluster.growing_streams.borrow_mut().push((self.tenant, stream.into(), partitions));
     }
 
-    pub fn observe(&self, circumstance: Circumstance) {
-        self.circumstances.borrow_mut().insert(circumstance);
-    }
-
     /// The region that each forced move of `stream` replaced, and when, by the new home's clock.
     pub async fn forced_moves(&self, stream: &str) -> Vec<(String, SystemTime)> {
         let description = self.command(self.live_regions()[0], &format!("stream get {stream} --json")).await;
@@ -165,17 +151,15 @@ impl Context {
     }
 
     /// Call this once, when the workload has ended.
-    pub async fn circumstances(&self) -> BTreeSet<Circumstance> {
+    pub async fn add_forced_moves_to_timeline(&self) {
         for stream in self.initial_partitions.take().into_keys() {
             for (region, at) in self.forced_moves(&stream).await {
                 let seconds = at.elapsed().unwrap_or_default().as_secs_f64();
                 self.cluster.add_to_timeline(format_args!(
                     "{stream} was moved from {region} by force {seconds:.1} s ago"
                 ));
-                self.observe(Circumstance::ForcedMove);
             }
         }
-        self.circumstances.take()
     }
 
     /// Runs `meridian ARGS` in the workload's tenant, and returns its standard output.

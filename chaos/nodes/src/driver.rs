@@ -100,13 +100,9 @@ async fn run_workload(cluster: &Rc<Cluster>, index: usize) -> Result<(), Violati
         result => result?,
     };
     if !violations.is_empty() {
-        let circumstances = context.circumstances().await;
+        context.add_forced_moves_to_timeline().await;
         for violation in violations {
-            cluster.fail(Failure {
-                violation,
-                workload: Some((workload, kind)),
-                circumstances: circumstances.clone(),
-            });
+            cluster.fail(Failure { violation, workload: Some((workload, kind)) });
         }
     }
     cluster.finished_workloads.update(|count| count + 1);

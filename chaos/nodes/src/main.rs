@@ -8,7 +8,6 @@ mod context;
 mod conversions;
 mod driver;
 mod kafka;
-mod known_failures;
 mod moves;
 mod mutants;
 mod node;
@@ -34,7 +33,7 @@ use crate::run::{Error, Options, PLAN_FILE, REPORT_FILE, Run, write_json};
 
 /// Runs whole nodes on simulated time, networks and disks, and checks what clients see. MERIDIAN_BIN names the server.
 ///
-/// Exits with 1 if a run has a failure that is not a known one, and with 2 if it cannot run.
+/// Exits with 1 if a run has a failure, and with 2 if it cannot run.
 #[derive(Parser)]
 enum Command {
     /// Runs a range of seeds.
@@ -79,7 +78,7 @@ fn load_plan(seed_or_file: &str) -> Result<Plan, Error> {
 
 fn shrink(plan: Plan) -> Result<Run, Error> {
     let mut smallest = Run::simulate(plan.clone(), &Options::default())?;
-    let Some(wanted) = smallest.new_failure().or(smallest.report.failures.first()).cloned() else {
+    let Some(wanted) = smallest.first_failure().cloned() else {
         println!("The plan passes, so there is nothing to shrink");
         return Ok(smallest);
     };
@@ -103,7 +102,7 @@ fn shrink(plan: Plan) -> Result<Run, Error> {
     Ok(smallest)
 }
 
-/// Returns whether the command found no new failure.
+/// Returns whether the command found no failure.
 fn execute(command: Command) -> Result<bool, Error> {
     let run = match command {
         Command::Run(search) => return search.run(),
@@ -117,7 +116,7 @@ fn execute(command: Command) -> Result<bool, Error> {
         }
     };
     print!("{run}");
-    Ok(run.new_failure().is_none())
+    Ok(run.first_failure().is_none())
 }
 
 fn main() -> ExitCode {

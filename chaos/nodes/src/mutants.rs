@@ -91,9 +91,9 @@ impl Hunt {
             let plan = Plan { storage: StorageOptions::default(), ..plan };
             let mutated = Plan { mutant: Some(format!("{mutant:?}")), ..plan.clone() };
             let mutated = Run::simulate(mutated, &Options::default())?;
-            let Some(failure) = mutated.new_failure() else { continue };
+            let Some(failure) = mutated.first_failure() else { continue };
             let original = Run::simulate(plan, &Options::default())?;
-            if original.new_failure().is_none() {
+            if original.first_failure().is_none() {
                 println!("{mutant:?}: caught in run {count}, by seed {}: {failure}", original.plan.seed);
                 return Ok(true);
             }

@@ -1,6 +1,6 @@
 //! The report that a run passes to its supervisor.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -22,36 +22,17 @@ pub struct Failure {
     pub violation: Violation,
     /// `None` if a node or an operation failed.
     pub workload: Option<(Workload, StreamKind)>,
-    pub circumstances: BTreeSet<Circumstance>,
-}
-
-/// Something that happened to a workload, and that the plan alone does not show.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Circumstance {
-    /// The home of one of its streams was moved without a handover.
-    ForcedMove,
-    /// Another region took over its global group without a handover.
-    ConsumersChangedRegion,
-    /// Its group or queue passed over an event, for which the workload then waits in vain.
-    EventSkipped,
-}
-
-impl Failure {
-    pub fn follows(&self, circumstance: Circumstance) -> bool {
-        self.circumstances.contains(&circumstance)
-    }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.workload.map_or(Ok(()), |(workload, kind)| write!(f, "{workload:?} on {kind:?}: "))?;
-        write!(f, "{}", self.violation)?;
-        self.circumstances.iter().try_for_each(|circumstance| write!(f, " [{circumstance:?}]"))
+        write!(f, "{}", self.violation)
     }
 }
 
 impl From<Violation> for Failure {
     fn from(violation: Violation) -> Self {
-        Self { violation, workload: None, circumstances: BTreeSet::new() }
+        Self { violation, workload: None }
     }
 }

@@ -12,8 +12,8 @@ use meridian_sim_hosts::{Simulation, Summary};
 use crate::cluster::{CLIENT_HOST, SERVER_LINK};
 use crate::plan::Plan;
 use crate::plan::storage::Damage;
+use crate::recoveries;
 use crate::report::{Failure, Report};
-use crate::{known_failures, recoveries};
 
 pub const PLAN_FILE: &str = "plan.json";
 pub const REPORT_FILE: &str = "report.json";
@@ -124,9 +124,8 @@ impl Run {
         Ok(Self { plan, report, summary })
     }
 
-    /// The first failure that is not on the list of known failures.
-    pub fn new_failure(&self) -> Option<&Failure> {
-        self.report.failures.iter().find(|failure| known_failures::matching(&self.plan, failure).is_empty())
+    pub fn first_failure(&self) -> Option<&Failure> {
+        self.report.failures.first()
     }
 }
 
@@ -134,11 +133,7 @@ impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.plan)?;
         self.report.timeline.iter().try_for_each(|line| writeln!(f, "{line}"))?;
-        for failure in &self.report.failures {
-            let causes = known_failures::matching(&self.plan, failure);
-            writeln!(f, "{}: {failure}", if causes.is_empty() { "FAILED" } else { "KNOWN" })?;
-            causes.iter().try_for_each(|cause| writeln!(f, "    possible cause: {cause}"))?;
-        }
+        self.report.failures.iter().try_for_each(|failure| writeln!(f, "FAILED: {failure}"))?;
         let Summary { simulated_time, system_calls, trace_hash, .. } = self.summary;
         writeln!(f, "{simulated_time:.1?} simulated, {system_calls} system calls, trace {trace_hash:016x}")
     }

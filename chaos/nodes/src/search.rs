@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-use crate::known_failures;
 use crate::plan::{Action, Plan};
 use crate::run::{Error, Options, Run};
 
@@ -28,9 +27,6 @@ pub struct Search {
     /// Prints the seeds' headings instead of running them.
     #[arg(long)]
     list: bool,
-    /// Prints the timelines of known failures too.
-    #[arg(long)]
-    show_known: bool,
     /// Starts no seed after this many minutes.
     #[arg(long)]
     minutes: Option<NonZero<u32>>,
@@ -44,22 +40,14 @@ struct Totals {
     runs: usize,
     simulated_time: Duration,
     coverage: BTreeMap<String, u64>,
-    seeds_by_known_failure: BTreeMap<&'static str, BTreeSet<u64>>,
     failed_seeds: BTreeSet<u64>,
 }
 
 impl Totals {
-    fn add(&mut self, run: Run, show_known: bool) {
-        if run.new_failure().is_some() || (show_known && !run.report.failures.is_empty()) {
+    fn add(&mut self, run: Run) {
+        if run.first_failure().is_some() {
             println!("{run}");
-        }
-        if run.new_failure().is_some() {
             self.failed_seeds.insert(run.plan.seed);
-        }
-        for known in
-            run.report.failures.iter().flat_map(|failure| known_failures::matching(&run.plan, failure))
-        {
-            self.seeds_by_known_failure.entry(known).or_default().insert(run.plan.seed);
         }
         self.simulated_time += run.summary.simulated_time;
         for (what, count) in run.report.coverage {
@@ -109,7 +97,7 @@ impl Search {
                         println!("FAILED: {error}");
                         totals.failed_seeds.insert(seed);
                     }
-                    result => totals.add(result?, self.show_known),
+                    result => totals.add(result?),
                 }
             }
             Ok::<_, Error>(())
@@ -119,16 +107,14 @@ impl Search {
             threads.into_iter().try_for_each(|thread| thread.join().expect("the supervisor does not panic"))
         })?;
 
-        let Totals { runs, simulated_time, coverage, seeds_by_known_failure, failed_seeds } =
-            totals.into_inner();
+        let Totals { runs, simulated_time, coverage, failed_seeds } = totals.into_inner();
         coverage.iter().for_each(|(what, count)| println!("{count:9} {what}"));
-        seeds_by_known_failure.iter().for_each(|(name, seeds)| println!("KNOWN ({name}): seeds {seeds:?}"));
         println!(
             "Seeds: {runs}, {jobs} at a time; simulated {simulated_time:.0?} in {:.0?}",
             started_at.elapsed()
         );
         if failed_seeds.is_empty() {
-            println!("PASSED: no new failures");
+            println!("PASSED: no failures");
         } else {
             println!(
                 "FAILED: seeds {failed_seeds:?}; examine one with `replay SEED --keep DIR` or `shrink SEED`"

@@ -46,7 +46,8 @@ pub enum Invariant {
     /// `transaction excluded` lists only commits that readers do not receive, each once and with all of its events.
     ExcludedCommitsAreRecoverable,
     AbortedEventsStayHidden,
-    /// Input whose offset is committed in a transaction takes effect once.
+    /// Input whose offset is committed in a transaction takes effect once. On ordered streams, each takeover without a
+    /// handover may repeat it once, if the new region reported that the group resumed at or before that input.
     InputIsProcessedOnce,
     /// After the faults, no region serves a batch that precedes a confirmed trim, or that retention has deleted.
     TrimmedEventsStayDeleted,

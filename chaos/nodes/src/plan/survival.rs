@@ -113,7 +113,7 @@ struct RoundBuilder<'a> {
 
 impl RoundBuilder<'_> {
     fn add_rounds(&mut self) {
-        // The known failures of a damaged disk would hide lost writes.
+        // The losses that a damaged disk may cause would hide lost writes.
         let possible: Vec<_> = Action::GENERAL
             .into_iter()
             .filter(|&action| action != Corrupt && !action.is_failover())

@@ -6,6 +6,7 @@
 mod backup;
 mod history;
 mod survival;
+mod takeovers;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +22,6 @@ use super::lag::{ExpectedLag, LAG_TIMEOUT, wait_for_lag};
 use crate::context::Context;
 use crate::kafka::{Client, Error, Member, Producer, RETRY_BACKOFF, TopicPartition};
 use crate::plan::StreamKind;
-use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 
 /// More than the processor can handle during the faults.
@@ -119,8 +119,10 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         let listing = Box::pin(bank.wait_for_excluded_commits(&ledgers[0]));
         listed = context.within_bound("listing the excluded commits", listing).await;
     }
-    if context.kind() == StreamKind::Ordered && context.had_inexact_takeover(&context.name(PROCESSOR)) {
-        context.observe(Circumstance::ConsumersChangedRegion);
+    if context.kind() == StreamKind::Ordered {
+        let takeovers =
+            context.within_bound("listing the takeovers", Box::pin(bank.reported_takeovers())).await?;
+        bank.history.borrow_mut().takeovers = takeovers;
     }
     let excluded = bank.history.borrow().excluded.first().cloned();
     if let Some(entries) = excluded.filter(|_| context.is_strict()) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::sleep;
 
-use super::history::{Entry, Ledger, Outcome, Transfer};
+use super::history::{Entry, History, Ledger, Outcome};
 use super::{Bank, END_MARKER_PREFIX, PROCESSOR};
 use crate::kafka::{Client, Member, TopicPartition};
 use crate::plan::StreamKind;
@@ -106,13 +106,8 @@ impl Bank<'_> {
 
         context.count("bank: restored books checked");
         let history = self.history.borrow();
-        let books = Books {
-            transfers: &history.transfers,
-            original,
-            confirmed: backup.confirmed,
-            consumed,
-            keeps_offsets,
-        };
+        let books =
+            Books { history: &history, original, confirmed: backup.confirmed, consumed, keeps_offsets };
         let mut findings = BTreeMap::new();
         for ledger in &ledgers {
             for (invariant, detail) in books.check(ledger) {
@@ -142,7 +137,7 @@ impl Bank<'_> {
 
 /// The data against which a restored ledger is checked.
 struct Books<'a> {
-    transfers: &'a [Transfer],
+    history: &'a History,
     original: &'a Ledger,
     confirmed: BTreeSet<usize>,
     /// The requests that precede the restored group's offset.
@@ -155,7 +150,7 @@ impl Books<'_> {
         let mut findings = Vec::new();
         let mut settlements: BTreeMap<&String, usize> =
             self.consumed.iter().map(|request| (request, 0)).collect();
-        for (id, transfer) in self.transfers.iter().enumerate() {
+        for (id, transfer) in self.history.transfers.iter().enumerate() {
             let [before, after] = [self.original, restored]
                 .map(|ledger| transfer.entries.each_ref().map(|entry| offsets_of(entry, ledger)));
             let (debits, credits) = (after[0].len(), after[1].len());
@@ -179,7 +174,8 @@ impl Books<'_> {
         }
         for (request, count) in settlements {
             let is_consumed = self.consumed.contains(request);
-            if count != usize::from(is_consumed) {
+            // The restored group will settle a request that it has not consumed.
+            if !self.history.allowed_settlements(request).contains(&(count + usize::from(!is_consumed))) {
                 let state = if is_consumed { "consumed" } else { "not consumed" };
                 findings.push((
                     InputIsProcessedOnce,
@@ -198,6 +194,8 @@ fn offsets_of(entry: &Entry, ledger: &Ledger) -> Vec<i64> {
 
 #[cfg(test)]
 mod tests {
+    use super::super::history::Transfer;
+    use super::super::takeovers::Takeover;
     use super::*;
 
     #[test]
@@ -208,19 +206,27 @@ mod tests {
             entries: (0..).zip(values.split_whitespace().map(entry)).collect(),
         };
         let (entries, requests) = (["debit", "credit"].map(entry), vec!["request".to_owned()]);
-        let transfers = [Transfer { region: "us", entries, requests, outcome: Outcome::Committed }];
+        let transfer =
+            Transfer { region: "us", entries, requests: requests.clone(), outcome: Outcome::Committed };
+        let mut history = History { requests, transfers: vec![transfer], ..History::default() };
         let original = &ledger("debit credit");
-        for (restored, consumed, expected) in [
-            ("", "", None),
-            ("debit credit", "request", None),
-            ("debit", "request", Some(TransactionsAreWhole)),
-            ("credit debit", "request", Some(RestoresKeepPositions)),
-            ("debit credit", "", Some(InputIsProcessedOnce)),
-            ("", "request", Some(InputIsProcessedOnce)),
+        for (restored, consumed, resumed_at, expected) in [
+            ("", "", None, None),
+            ("debit credit", "request", None, None),
+            ("debit", "request", None, Some(TransactionsAreWhole)),
+            ("credit debit", "request", None, Some(RestoresKeepPositions)),
+            ("debit credit", "", None, Some(InputIsProcessedOnce)),
+            ("debit credit", "", Some(0), None),
+            ("debit credit", "", Some(1), Some(InputIsProcessedOnce)),
+            ("", "request", None, Some(InputIsProcessedOnce)),
+            ("", "request", Some(0), Some(InputIsProcessedOnce)),
         ] {
+            let takeover =
+                resumed_at.map(|first_request| Takeover { region: "eu", is_exact: false, first_request });
+            history.takeovers = Vec::from_iter(takeover);
             let consumed = consumed.split_whitespace().map(String::from).collect();
             let books = Books {
-                transfers: &transfers,
+                history: &history,
                 original,
                 confirmed: BTreeSet::new(),
                 consumed,

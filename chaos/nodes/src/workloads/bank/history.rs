@@ -1,9 +1,11 @@
 //! Records and checks the transfers that the bank's clients saw.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use meridian_sdk::types::home::HOLE_LENGTH;
 
+use super::takeovers::Takeover;
 use crate::kafka::TopicPartition;
 use crate::violation::Invariant::{self, *};
 use crate::violation::Violation;
@@ -52,6 +54,8 @@ pub struct History {
     pub may_exclude_commits: bool,
     /// The entries of each commit that `transaction excluded` lists, debits first.
     pub excluded: Vec<Vec<Entry>>,
+    /// Empty unless the streams are ordered, because no other takeover may repeat input.
+    pub takeovers: Vec<Takeover>,
     /// The offsets and entries that any consumer received under `--survive region`.
     pub strict_reads: BTreeSet<(i64, Entry)>,
     /// The violations that the clients have noticed themselves.
@@ -75,6 +79,29 @@ impl History {
         let may_be_absent = self.may_exclude_commits && self.is_excluded(transfer);
         let is_stored = |entry: &Entry| ledger.entries.iter().any(|(_, stored)| stored == entry);
         is_confirmed && !may_be_absent && !transfer.entries.iter().all(is_stored)
+    }
+
+    /// The takeovers that resumed at or before `request`.
+    fn takeovers_before(&self, request: &str) -> impl Iterator<Item = &Takeover> {
+        let index = self.requests.iter().position(|other| other == request);
+        self.takeovers
+            .iter()
+            .filter(move |takeover| index.is_some_and(|index| takeover.first_request <= index))
+    }
+
+    /// How often `request` may take effect: once, and again for each takeover that lacked its offset commit.
+    pub fn allowed_settlements(&self, request: &str) -> RangeInclusive<usize> {
+        1..=1 + self.takeovers_before(request).filter(|takeover| !takeover.is_exact).count()
+    }
+
+    /// Whether one transfer in each of `regions` may settle `request`. A region may do so once per takeover.
+    fn may_settle_in(&self, request: &str, regions: &[&str]) -> bool {
+        let has_enough_takeovers = |region: &&str| {
+            let takeovers = self.takeovers_before(request).filter(|takeover| takeover.region == *region);
+            regions.iter().filter(|other| *other == region).count() <= takeovers.count()
+        };
+        self.allowed_settlements(request).contains(&regions.len())
+            && (regions.len() == 1 || regions.iter().all(has_enough_takeovers))
     }
 
     /// Returns the first violation of each invariant.
@@ -143,7 +170,7 @@ impl History {
     }
 
     fn check_ledger(&self, ledger: &Ledger, report: &mut impl FnMut(Invariant, String)) {
-        let (region, mut settlements) = (ledger.region, BTreeMap::<&String, Vec<String>>::new());
+        let (region, mut settlements) = (ledger.region, BTreeMap::<&String, Vec<(&str, String)>>::new());
         for (id, transfer) in self.transfers.iter().enumerate() {
             let [debits, credits] = transfer
                 .entries
@@ -169,16 +196,20 @@ impl History {
             }
             if is_visible {
                 for request in &transfer.requests {
-                    settlements.entry(request).or_default().push(name.clone());
+                    settlements.entry(request).or_default().push((transfer.region, name.clone()));
                 }
             }
         }
         for request in &self.requests {
-            let transfers = settlements.remove(request).unwrap_or_default();
-            if transfers.len() != 1 {
+            let (regions, transfers): (Vec<&str>, Vec<String>) =
+                settlements.remove(request).unwrap_or_default().into_iter().unzip();
+            if !self.may_settle_in(request, &regions) {
+                let (count, takeovers) = (transfers.len(), &self.takeovers);
                 report(
                     InputIsProcessedOnce,
-                    format!("{request} took effect {} times in {region}: {transfers:?}", transfers.len()),
+                    format!(
+                        "{request} took effect {count} times in {region}: {transfers:?}; takeovers: {takeovers:?}"
+                    ),
                 );
             }
         }
@@ -252,6 +283,29 @@ mod tests {
             let excluded = listed.split(',').map(|commit| commit.split(' ').map(entry).collect()).collect();
             let history = History { may_exclude_commits, excluded, ..history("d0 c0") };
             assert_eq!(violated([values; 2], &history), expected, "{values}, listed: {listed}");
+        }
+    }
+
+    #[test]
+    fn input_may_repeat_only_after_a_reported_takeover_that_lacked_its_commit() {
+        let (twice, created) = ("d0 c0 d1 c1 d2 c2", ("us", true, 0));
+        for (values, second_region, takeovers, is_allowed) in [
+            (twice, "eu", vec![created, ("eu", false, 0)], true),
+            (twice, "us", vec![created, ("eu", false, 0), ("us", true, 0)], true),
+            (twice, "eu", vec![created], false),
+            (twice, "eu", vec![created, ("eu", true, 0)], false),
+            (twice, "eu", vec![created, ("eu", false, 1)], false),
+            (twice, "us", vec![created, ("eu", false, 0)], false),
+            (twice, "ap", vec![created, ("eu", false, 0)], false),
+            ("d0 c0", "eu", vec![created, ("eu", false, 0)], false),
+        ] {
+            let mut history = history("");
+            history.transfers[2].region = second_region;
+            for (region, is_exact, first_request) in takeovers {
+                history.takeovers.push(Takeover { region, is_exact, first_request });
+            }
+            let expected = if is_allowed { vec![] } else { vec![InputIsProcessedOnce] };
+            assert_eq!(violated([values; 2], &history), expected, "{second_region}, {:?}", history.takeovers);
         }
     }
 

@@ -12,7 +12,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::history::{Delivery, History};
 use crate::context::Context;
 use crate::plan::StreamKind;
-use crate::report::Circumstance;
 use crate::violation::{Invariant, Violation};
 use crate::workloads::content::{Content, EARLIER_FILTER, FILTER, Verdict};
 use crate::workloads::lag::{ExpectedLag, wait_for_lag};
@@ -304,9 +303,6 @@ impl<'a> Deployment<'a> {
     /// Checks the history, and returns the first violation of each invariant.
     pub fn finish(&self, progress: Result<(), Violation>) -> Vec<Violation> {
         let violations = self.history.borrow().check(&self.writer.sent());
-        if violations.iter().any(|violation| violation.invariant == Invariant::LossesAreReported) {
-            self.writer.context.observe(Circumstance::EventSkipped);
-        }
         if !self.history.borrow().filter_failures.is_empty() {
             self.writer.count("filter failure reported");
         }

@@ -129,7 +129,7 @@ struct Args {
     /// A PART below 1 runs only that fraction of the workload.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["groups", "retention", "full", "quick", "case", "turns", "records"])]
     queues: Option<f64>,
-    /// Runs the Kafka listener suite instead of the rows: connections, latency, tools. Compares one
+    /// Runs the Kafka listener suite instead of the rows: connections, latency, tools, fan-out. Compares one
     /// node with one Kafka broker, using Kafka clients.
     /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]

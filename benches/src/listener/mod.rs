@@ -5,6 +5,8 @@
 
 mod comparisons;
 mod connections;
+mod fan_out;
+mod raw_client;
 mod test_server;
 mod turns;
 
@@ -21,7 +23,7 @@ use crate::plan::{DiskWriteMode, KafkaFlushPolicy, KafkaTuning, SecurityMode, Sy
 use crate::site::{self, RegionSite};
 
 const CONNECTIONS_BENCHMARK_NAME: &str = "connections";
-const BENCHMARK_NAMES: [&str; 3] = [CONNECTIONS_BENCHMARK_NAME, "latency", "tools"];
+const BENCHMARK_NAMES: [&str; 4] = [CONNECTIONS_BENCHMARK_NAME, "latency", "tools", "fan-out"];
 const KAFKA_OPTIONS: KafkaOptions =
     KafkaOptions { flush_policy: KafkaFlushPolicy::Default, tuning: KafkaTuning::Throughput };
 /// Maximum warm-up time in seconds, for Meridian and for Kafka. Meridian's is short because it has no JIT compiler to
@@ -110,6 +112,7 @@ async fn compare_with_kafka(
         eprintln!("{name}");
         figures.add(match name {
             "latency" => comparisons.compare_latency(&small_writes).await?,
+            "fan-out" => Box::pin(fan_out::measure(&comparisons.meridian_and_kafka_servers, scale)).await?,
             _ => comparisons.compare_perf_tools(&kafka.perf_tools(&sites[0], &jars)).await?,
         });
     }

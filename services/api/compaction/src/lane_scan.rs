@@ -110,6 +110,7 @@ impl LaneScanner<'_> {
         let (budget, mut next, mut known_gap) = (ByteBudget::new(BYTES_PER_READ as u64), Offset::ZERO, None);
         let (mut from, mut parts) = (next, Vec::new());
         while next < horizon.compact_before {
+            let started_at = std::time::Instant::now();
             // The previous read's events are added during this read.
             let adding = add_batches(selector, (lane, lane_index), from, std::mem::take(&mut parts));
             from = next;
@@ -134,6 +135,8 @@ impl LaneScanner<'_> {
             if batches[0].previous_end() > from {
                 self.check_gap_is_final(lane, batches[0].previous_end())?;
             }
+            let bytes = batches.iter().map(|batch| batch.batch.len()).sum();
+            reads.shard_host().reader().yield_after_read(bytes, started_at).await;
             parts.reserve(batches.len());
             for batch in batches.into_iter().take_while(|batch| batch.previous_end() < horizon.compact_before)
             {

@@ -174,6 +174,7 @@ async fn upload_range(
 ) -> Result<Option<ApiError>, TierError> {
     let source = LaneSource::in_region(edit.context, lane);
     while !range.is_empty() {
+        let started_at = std::time::Instant::now();
         let read = source.read(range.start, BYTES_PER_READ).await.and_then(|mut batches| {
             // Lost events that have survived in another region's bucket must stay a gap, so that they are filled.
             for marker in batches.iter_mut().filter(|batch| reports_loss(batch)) {
@@ -192,6 +193,8 @@ async fn upload_range(
             Ok(read) => read,
             Err(error) => return Ok(Some(error)),
         };
+        let bytes = run.iter().map(|batch| batch.batch.len()).sum();
+        source.reads.shard_host().reader().yield_after_read(bytes, started_at).await;
         leave_unknown_outcomes_to_healing(&mut run, edit.draft.lane_mut(lane));
         edit.add(lane, run).await?;
         advance_end(edit.draft.lane_mut(lane), end);

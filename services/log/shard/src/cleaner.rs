@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use meridian_storage::compaction::{CompactionError, FileCompactionPlan};
 use meridian_storage::index::{DeadBytes, Index, IndexError, LaneKeys, LaneState};
-use meridian_storage::{FrameLocation, VolumeEntry, WriterHandle, lower_thread_priority};
+use meridian_storage::{BackgroundStep, FrameLocation, VolumeEntry, WriterHandle, lower_thread_priority};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
 
@@ -587,22 +587,24 @@ impl VolumeCleaner {
             .dead_bytes_by_file()
             .get(&file)
             .is_some_and(|dead| dead.dead_since == DeadBytes::URGENT_COMPACTION_TIMESTAMP);
+        let mut start = Instant::now();
         while let Some(mut step) = plan.next_step(volume, MAX_COMPACTION_STEP_BYTES)? {
-            let start = Instant::now();
             let entries = std::mem::take(&mut step.entries);
-            let entry_bytes = entries.iter().map(VolumeEntry::encoded_len).sum();
+            let entry_bytes: usize = entries.iter().map(VolumeEntry::encoded_len).sum();
             let Some(locations) = self.write_with_priority(&entries) else {
                 self.is_out_of_space = self.is_space_low || self.writer.is_disk_full();
                 return Ok(None);
             };
             index.apply_compaction(step.shard, &step.into_result(&locations), self.pass_started_at)?;
             if !self.writer.is_disk_full() {
-                thread::sleep(self.throttle.pause_duration_after_write(
-                    entry_bytes,
-                    start.elapsed(),
-                    self.is_space_low || is_purge,
-                ));
+                let mut pause =
+                    volume.scheduler().pause_after(BackgroundStep::MustKeepUp(entry_bytes as u64), start);
+                if !self.is_space_low && !is_purge {
+                    pause = pause.max(self.throttle.pause_after_write(entry_bytes, start.elapsed()));
+                }
+                thread::sleep(pause);
             }
+            start = Instant::now();
         }
         Ok(Some(plan.last_write_round()))
     }
@@ -684,10 +686,13 @@ impl VolumeCleaner {
         for (file, _) in
             self.release_time_by_file.extract_if(.., |_, released_at| now - *released_at >= grace_period)
         {
+            let start = Instant::now();
             if let Err(error) = self.writer.recycle_file(self.reader.volume(), file) {
                 tracing::warn!(file, %error, "failed to delete a volume file; will retry at the next start");
             }
             self.reader.index().remove_dead_bytes_row(file)?;
+            let step = BackgroundStep::MustKeepUp(self.writer.file_bytes());
+            self.reader.volume().scheduler().sleep_after(step, start);
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Throttles the compaction of volume files. Compaction runs slowly enough not to affect publishes, but faster than the
-//! volume grows, so that deleted data does not accumulate on disk.
+//! Limits the rate at which live frames are rewritten, because many of them expire if they wait. Compaction still runs
+//! faster than the volume grows, so that deleted data does not accumulate on disk.
 
 use std::time::{Duration, Instant};
 
@@ -7,8 +7,6 @@ use std::time::{Duration, Instant};
 const TARGET_COMPACTION_DURATION_SECS: f64 = 600.0;
 /// Compaction is paced to finish all pending files before the volume has grown by this fraction.
 const MAX_GROWTH_FRACTION_DURING_COMPACTION: f64 = 0.5;
-/// The pause after a write is at least this multiple of the write's duration.
-const MIN_PAUSE_TO_WRITE_TIME_RATIO: u32 = 3;
 /// The longest pause between compaction writes. The cap keeps the compaction of one file from delaying the next
 /// retention scan.
 const MAX_PAUSE_SECS: f64 = 0.1;
@@ -38,14 +36,12 @@ impl CompactionThrottle {
     }
 
     /// Returns how long to pause after writing `bytes` in `elapsed`.
-    pub fn pause_duration_after_write(&self, bytes: usize, elapsed: Duration, is_urgent: bool) -> Duration {
-        let min_compaction_pause = elapsed * MIN_PAUSE_TO_WRITE_TIME_RATIO;
-        if is_urgent || self.target_bytes_per_sec <= 0.0 {
-            return min_compaction_pause;
+    pub fn pause_after_write(&self, bytes: usize, elapsed: Duration) -> Duration {
+        if self.target_bytes_per_sec <= 0.0 {
+            return Duration::ZERO;
         }
         Duration::from_secs_f64((bytes as f64 / self.target_bytes_per_sec).min(MAX_PAUSE_SECS))
             .saturating_sub(elapsed)
-            .max(min_compaction_pause)
     }
 }
 
@@ -68,54 +64,28 @@ mod tests {
         throttle
     }
 
+    fn time_per_write(throttle: &CompactionThrottle, bytes: u64) -> Duration {
+        WRITE_DURATION + throttle.pause_after_write(bytes as usize, WRITE_DURATION)
+    }
+
     #[test]
     fn compacts_idle_volume_in_ten_minutes() {
-        let pause = throttle_after_writes(0, 1_000 * MB, 600 * MB).pause_duration_after_write(
-            MB as usize / 10,
-            WRITE_DURATION,
-            false,
-        );
-        assert_eq!(pause + WRITE_DURATION, Duration::from_millis(100), "a megabyte a second");
+        let throttle = throttle_after_writes(0, 1_000 * MB, 600 * MB);
+        assert_eq!(time_per_write(&throttle, MB / 10), Duration::from_millis(100), "a megabyte a second");
     }
 
     #[test]
     fn compacts_faster_than_volume_grows() {
         // At 20 MB/s, the 1,000 MB volume grows by half in 25 s, which is the time available to rewrite 500 MB.
-        let pause = throttle_after_writes(20 * MB, 1_000 * MB, 500 * MB).pause_duration_after_write(
-            MB as usize / 10,
-            WRITE_DURATION,
-            false,
-        );
-        assert_eq!(pause + WRITE_DURATION, Duration::from_millis(5), "20 MB a second");
-        let busy_pause = throttle_after_writes(500 * MB, 1_000 * MB, 500 * MB).pause_duration_after_write(
-            MB as usize / 10,
-            WRITE_DURATION,
-            false,
-        );
-        assert_eq!(busy_pause, WRITE_DURATION * MIN_PAUSE_TO_WRITE_TIME_RATIO, "others need the disk, too");
+        let throttle = throttle_after_writes(20 * MB, 1_000 * MB, 500 * MB);
+        assert_eq!(time_per_write(&throttle, MB / 10), Duration::from_millis(5), "20 MB a second");
+        let throttle = throttle_after_writes(500 * MB, 1_000 * MB, 500 * MB);
+        assert_eq!(time_per_write(&throttle, MB / 10), WRITE_DURATION);
     }
 
     #[test]
-    fn uses_minimum_pause_when_space_is_low() {
-        assert_eq!(
-            throttle_after_writes(0, 1_000 * MB, MB).pause_duration_after_write(
-                MB as usize,
-                WRITE_DURATION,
-                true
-            ),
-            WRITE_DURATION * MIN_PAUSE_TO_WRITE_TIME_RATIO
-        );
-        assert_eq!(
-            throttle_after_writes(0, 1_000 * MB, 1).pause_duration_after_write(
-                MB as usize,
-                WRITE_DURATION,
-                false
-            ),
-            Duration::from_millis(100) - WRITE_DURATION
-        );
-        assert_eq!(
-            CompactionThrottle::default().pause_duration_after_write(1, WRITE_DURATION, false),
-            WRITE_DURATION * MIN_PAUSE_TO_WRITE_TIME_RATIO
-        );
+    fn caps_the_pause() {
+        assert_eq!(time_per_write(&throttle_after_writes(0, 1_000 * MB, 1), MB), Duration::from_millis(100));
+        assert_eq!(time_per_write(&CompactionThrottle::default(), 1), WRITE_DURATION);
     }
 }

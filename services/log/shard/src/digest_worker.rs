@@ -6,7 +6,7 @@
 
 use std::time::Instant;
 
-use meridian_storage::lower_thread_priority;
+use meridian_storage::{BackgroundStep, lower_thread_priority};
 use meridian_types::Cursor;
 use tokio::sync::oneshot;
 
@@ -88,20 +88,14 @@ impl LogReader {
         Some(digests)
     }
 
-    /// Performs one disk read of a digest pass, and then pauses. The throttle's lock is held throughout, so that
+    /// Performs one disk read of a digest pass, and then pauses. The lock is held throughout, so that
     /// concurrent digests together load the disk no more than a single digest.
     fn run_throttled_step(&self, pass: &mut DigestPass, priority: DigestPriority) -> bool {
-        let mut throttle = self.digest_throttle().lock();
+        let _guard = self.digest_lock().lock();
         let read_start = Instant::now();
         let has_more = pass.step();
-        let now = Instant::now();
-        let pause = throttle.pause_duration_after(
-            now.duration_since(read_start),
-            self.volume().write_position(),
-            now,
-        );
-        if has_more && priority == DigestPriority::Background && !pause.is_zero() {
-            std::thread::sleep(pause);
+        if has_more && priority == DigestPriority::Background {
+            self.volume().scheduler().sleep_after(BackgroundStep::CanWait, read_start);
         }
         has_more
     }

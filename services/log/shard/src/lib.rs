@@ -10,6 +10,7 @@
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)
 //! ```
 
+mod background_reads;
 mod barrier_requests;
 mod checkpoint_batch;
 pub mod checkpoint_queue;
@@ -18,7 +19,6 @@ mod cleaner;
 mod compaction_throttle;
 mod copies;
 mod digest;
-mod digest_throttle;
 mod digest_worker;
 mod disk_pressure;
 mod effects;

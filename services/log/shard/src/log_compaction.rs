@@ -11,7 +11,7 @@ use std::time::Instant;
 use meridian_batch::{BatchError, BatchView, retain_records};
 use meridian_storage::compaction::{CompactionError, FileCompactionPlan};
 use meridian_storage::index::{IndexError, IndexedFrame, OpenTransaction};
-use meridian_storage::{Frame, WriterHandle};
+use meridian_storage::{BackgroundStep, Frame, WriterHandle};
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId};
 use roaring::RoaringTreemap;
 
@@ -207,11 +207,16 @@ impl ShardPass {
         }
         let (shard, reader, volume) = (self.shard, &self.reader, self.reader.volume());
         let (mut compacted, mut removed, mut read_bytes) = (Vec::new(), Vec::new(), 0);
-        let (mut write_position, mut has_other_writes) = (volume.write_position(), false);
+        let (mut step_start, mut step_bytes) = (Instant::now(), 0);
         for PendingFrame { lane_index, row, is_last } in pending_frames {
             if read_bytes >= MAX_READ_BYTES_PER_STEP {
                 break;
             }
+            if step_bytes >= MAX_BYTES_PER_WRITE as u64 {
+                volume.scheduler().sleep_after(BackgroundStep::MustKeepUp(step_bytes), step_start);
+                (step_start, step_bytes) = (Instant::now(), 0);
+            }
+            step_bytes += u64::from(row.location.len);
             let lane = &mut self.lanes[lane_index];
             lane.next_offset = row.next_offset();
             self.last_file_number = row.location.file_number;
@@ -244,18 +249,12 @@ impl ShardPass {
             FileCompactionPlan::for_log_compaction(shard, compacted, &removed, reader.index(), volume)?;
         while let Some(step) = plan.next_step(volume, MAX_BYTES_PER_WRITE)? {
             let start = Instant::now();
-            has_other_writes |= volume.write_position() != write_position;
             // The volume writer ends the process if the disk has failed.
             let Ok(Some(locations)) = self.writer.write_priority_entries(&step.entries, false) else {
                 return Err(LogCompactionError::NoSpace(shard));
             };
-            write_position = volume.write_position();
-            has_other_writes |= self.writer.queued_bytes() > 0;
             reader.index().apply_compaction(shard, &step.into_result(&locations), self.clock.now())?;
-            // Leave at least half of the writer's time to publishes.
-            if has_other_writes {
-                std::thread::sleep(start.elapsed());
-            }
+            volume.scheduler().sleep_after(BackgroundStep::MustKeepUp(MAX_BYTES_PER_WRITE as u64), start);
         }
         Ok(())
     }

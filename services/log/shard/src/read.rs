@@ -18,7 +18,6 @@ use meridian_storage::{
 use meridian_types::{Lane, LogEpoch, Offset, ProducerId, Seq, ShardId, StreamId, Timestamp};
 use parking_lot::{FairMutex, RwLock};
 
-use crate::digest_throttle::DigestThrottle;
 use crate::tail::UnappliedFrame;
 use crate::{FrameQuarantine, LogPoint, LogTail, RetentionHolds, ShardPlacementView};
 
@@ -60,7 +59,8 @@ pub struct LogReader {
     tails: Arc<RwLock<HashMap<ShardId, Arc<LogTail>>>>,
     quarantine: Arc<FrameQuarantine>,
     retention_holds: Arc<RetentionHolds>,
-    digest_throttle: Arc<FairMutex<DigestThrottle>>,
+    /// Held during each read of a digest.
+    digest_lock: Arc<FairMutex<()>>,
     reclaims_padding: Arc<AtomicBool>,
     /// Selects each stream's active generation. `None` if the reader uses stored lanes.
     pub(crate) placement: Option<Arc<dyn ShardPlacementView>>,
@@ -125,7 +125,7 @@ fn find_span_worth_reading_whole(
 impl LogReader {
     /// Creates a reader for an index and the volume that it points into.
     pub fn new(index: Arc<Index>, volume: VolumeReader) -> Self {
-        let (tails, quarantine, retention_holds, digest_throttle) = Default::default();
+        let (tails, quarantine, retention_holds, digest_lock) = Default::default();
         Self {
             reclaims_padding: Arc::default(),
             placement: None,
@@ -134,7 +134,7 @@ impl LogReader {
             tails,
             quarantine,
             retention_holds,
-            digest_throttle,
+            digest_lock,
         }
     }
 
@@ -160,8 +160,8 @@ impl LogReader {
         &self.volume
     }
 
-    pub(crate) fn digest_throttle(&self) -> &FairMutex<DigestThrottle> {
-        &self.digest_throttle
+    pub(crate) fn digest_lock(&self) -> &FairMutex<()> {
+        &self.digest_lock
     }
 
     pub(crate) fn add_tail(&self, shard: ShardId, tail: Arc<LogTail>) {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use meridian_storage::compaction::{CompactionError, FileCompactionPlan, FramesByShard};
 use meridian_storage::index::IndexError;
 use meridian_storage::volume::FileGroup;
-use meridian_storage::{FrameLocation, SeqRanges, VolumeDamage, WriterHandle};
+use meridian_storage::{BackgroundStep, FrameLocation, SeqRanges, VolumeDamage, WriterHandle};
 use meridian_types::{Clock, Seq, ShardId};
 
 use crate::host::ShardHost;
@@ -209,7 +209,7 @@ impl FileRetirer {
                     return Ok(false);
                 };
                 index.apply_compaction(step.shard, &step.into_result(&locations), self.clock.now())?;
-                std::thread::sleep(start.elapsed());
+                volume.scheduler().sleep_after(BackgroundStep::CanWait, start);
             }
         }
         Ok(true)

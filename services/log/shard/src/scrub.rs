@@ -8,17 +8,13 @@ use std::time::{Duration, Instant};
 
 use meridian_storage::index::{IndexError, MetadataRowKind};
 use meridian_storage::volume::{FileGroup, FileScrub, ScrubError};
-use meridian_storage::{WriterHandle, lower_thread_priority};
+use meridian_storage::{BackgroundStep, WriterHandle, lower_thread_priority};
 use meridian_types::{Clock, Timestamp};
 use tokio::sync::oneshot;
 
 use crate::host::ShardHost;
 use crate::quarantine::ScrubStatus;
 
-/// While the volume is being written, a read is followed by a pause of at least this multiple of its duration.
-const PAUSE_TO_READ_TIME_RATIO: u32 = 19;
-/// Caps that pause, so that a single disk stall does not suspend the scrub for long.
-const MAX_PAUSE_FOR_WRITES: Duration = Duration::from_secs(1);
 const TRANSIENT_ERROR_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// An idle node does not flush its index, so the scrubber does after this many files.
 const FILES_PER_INDEX_FLUSH: usize = 16;
@@ -30,14 +26,6 @@ pub struct ScrubConfig {
     pub max_bytes_per_second: u64,
     /// Time from the start of one pass to the start of the next.
     pub interval: Duration,
-}
-
-impl ScrubConfig {
-    fn pause_after_read(&self, bytes: u64, read_time: Duration, is_volume_busy: bool) -> Duration {
-        let for_rate = Duration::from_secs_f64(bytes as f64 / self.max_bytes_per_second as f64);
-        let for_writes = (read_time * PAUSE_TO_READ_TIME_RATIO).min(MAX_PAUSE_FOR_WRITES);
-        if is_volume_busy { for_rate.max(for_writes) } else { for_rate }
-    }
 }
 
 /// The scrubber's position, stored in the index as four big-endian numbers. A rebuilt index starts a new pass.
@@ -142,18 +130,15 @@ impl Scrubber {
             let _ = thread::Builder::new().name("volume-scrub".into()).spawn(move || {
                 lower_thread_priority();
                 let result = FileScrub::new(&volume, &group).and_then(|mut scrub| {
-                    let mut write_position = volume.write_position();
                     while !result_tx.is_closed() {
                         let start = Instant::now();
                         let Some(bytes) = scrub.step()? else { break };
                         quarantine.add_scrubbed_bytes(bytes);
-                        let previous_position =
-                            std::mem::replace(&mut write_position, volume.write_position());
-                        thread::sleep(config.pause_after_read(
-                            bytes,
-                            start.elapsed(),
-                            previous_position != write_position,
-                        ));
+                        let pause =
+                            Duration::from_secs_f64(bytes as f64 / config.max_bytes_per_second as f64);
+                        thread::sleep(
+                            pause.max(volume.scheduler().pause_after(BackgroundStep::CanWait, start)),
+                        );
                     }
                     Ok(())
                 });
@@ -188,18 +173,6 @@ pub(crate) async fn file_groups(writer: &WriterHandle) -> Option<Vec<FileGroup>>
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn keeps_the_rate_and_yields_to_writes() {
-        let config = ScrubConfig { max_bytes_per_second: 1 << 20, interval: Duration::ZERO };
-        let pause_ms = |read_ms, is_busy| {
-            config.pause_after_read(1 << 17, Duration::from_millis(read_ms), is_busy).as_millis()
-        };
-        assert_eq!(
-            [pause_ms(1, true), pause_ms(10, false), pause_ms(10, true), pause_ms(900, true)],
-            [125, 125, 190, 1000]
-        );
-    }
 
     #[test]
     fn progress_encoding_is_stable() {

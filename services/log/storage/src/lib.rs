@@ -13,6 +13,7 @@ pub mod frame;
 pub mod identity;
 pub mod index;
 mod invariants;
+mod io_scheduler;
 mod location;
 pub mod partition_barrier;
 mod priority;
@@ -37,6 +38,7 @@ pub use index::{
     BatchProducerInfo, FrameIndexUpdate, Index, IndexError, IndexedFrame, LaneState, LastAppliedFrame,
     ProducerState,
 };
+pub use io_scheduler::{BackgroundStep, IoScheduler};
 pub use location::FrameLocation;
 pub use priority::lower_thread_priority;
 pub use record::{EpochPromise, VolumeEntry};

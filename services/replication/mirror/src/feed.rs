@@ -240,7 +240,7 @@ impl Feed {
         self.max_message_bytes = bytes.unwrap_or(u64::MAX);
     }
 
-    fn priority_of(&self, shard: ShardId) -> Priority {
+    pub(crate) fn priority_of(&self, shard: ShardId) -> Priority {
         self.priorities.get(&shard.no).copied().unwrap_or_default()
     }
 

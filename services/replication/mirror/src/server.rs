@@ -540,7 +540,7 @@ impl FeedSession {
             FeedEffect::LookUpChainHash { shard, fetch_id, seq } => {
                 let mirror_chain_hash = self.feed.prev_chain_hash(shard);
                 let applied = self.peer_applied_frames.get(&shard).copied();
-                self.spawn_read(0, move |reader| {
+                self.spawn_read(0, false, move |reader| {
                     let chain_hash = expected_chain_hash(reader, shard, seq, mirror_chain_hash, applied);
                     let chain_hash = chain_hash.map_err(|error| error.to_string());
                     (FeedInput::ChainHashLookedUp { shard, fetch_id, chain_hash }, 0)
@@ -600,7 +600,8 @@ impl FeedSession {
             self.cached_read_results.push_back((input, Some(reservation)));
             return;
         }
-        self.spawn_read(copies * MAX_READ_BYTES, move |reader| {
+        let is_background = self.feed.priority_of(shard) != Priority::High;
+        self.spawn_read(copies * MAX_READ_BYTES, is_background, move |reader| {
             let frames =
                 reader.read_applied_frames(shard, from_seq, max_bytes).map_err(|error| error.to_string());
             // Even a few frames keep the whole buffer of their disk read in memory.
@@ -611,10 +612,11 @@ impl FeedSession {
     }
 
     /// Reserves `max_memory_bytes`, runs a disk read on the blocking pool, and sends the result to the inbox. `read` also
-    /// returns the memory that its result needs.
+    /// returns the memory that its result needs. If `is_background` is set, a read of a backlog yields to publishes.
     fn spawn_read(
         &self,
         max_memory_bytes: usize,
+        is_background: bool,
         read: impl FnOnce(&LogReader) -> (FeedInput, usize) + Send + 'static,
     ) {
         let (inputs, reader, read_guard) =
@@ -627,9 +629,18 @@ impl FeedSession {
                 reservation = budget.reserve(max_memory_bytes) => reservation,
             };
             let prefetch_reader = reader.clone();
+            let started_at = std::time::Instant::now();
             let Ok((input, bytes)) = tokio::task::spawn_blocking(move || read(&reader)).await else { return };
             reservation.shrink_to(bytes);
-            if inputs.send((input, Some(reservation))).await.is_ok() {
+            let has_paused = match &input {
+                FeedInput::ReadCompleted { frames: Ok(frames), .. } if is_background => {
+                    prefetch_reader
+                        .yield_after_read(frames.iter().map(Frame::encoded_len).sum(), started_at)
+                        .await
+                }
+                _ => false,
+            };
+            if inputs.send((input, Some(reservation))).await.is_ok() && !has_paused {
                 // Prefetch the following frames while these are being sent.
                 let _ = tokio::task::spawn_blocking(move || prefetch_reader.read_ahead()).await;
             }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::Catalog;
@@ -82,7 +82,9 @@ impl FollowerFeed {
             }
             let (epoch, committed_seq) = (self.epoch, progress.committed_seq);
             let message = if progress.appended_seq > self.last_sent_seq {
-                let frames = match self.read_next_frames().await {
+                // A commit that has not advanced may be waiting for this follower.
+                let is_awaited = committed_seq < progress.appended_seq && committed_seq == sent_committed_seq;
+                let frames = match self.read_next_frames(is_awaited).await {
                     Ok(frames) => frames,
                     Err(error) => {
                         tracing::error!(shard = %self.shard.id, after = %self.last_sent_seq, %error, "failed to replicate to a follower; will retry");
@@ -157,17 +159,21 @@ impl FollowerFeed {
         }
     }
 
-    async fn read_next_frames(&self) -> Result<Vec<Frame>, ReadError> {
+    async fn read_next_frames(&self, is_awaited: bool) -> Result<Vec<Frame>, ReadError> {
         let (shard, from_seq) = (self.shard.id, self.last_sent_seq.next());
         if let Some(frames) = self.reader.cached_log_frames(shard, from_seq, MAX_FRAME_BYTES_PER_MESSAGE) {
             return Ok(frames);
         }
-        let reader = self.reader.clone();
-        tokio::task::spawn_blocking(move || {
+        let (reader, started_at) = (self.reader.clone(), Instant::now());
+        let frames = tokio::task::spawn_blocking(move || {
             reader.read_log_frames(shard, from_seq, MAX_FRAME_BYTES_PER_MESSAGE)
         })
         .await
-        .unwrap_or(Ok(Vec::new()))
+        .unwrap_or(Ok(Vec::new()))?;
+        if !is_awaited {
+            self.reader.yield_after_read(frames.iter().map(Frame::encoded_len).sum(), started_at).await;
+        }
+        Ok(frames)
     }
 }
 

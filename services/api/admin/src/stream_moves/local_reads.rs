@@ -41,8 +41,8 @@ pub(super) async fn read_locally(
     step: &v1::CopyStep,
 ) -> Result<v1::CopyResult, ApiError> {
     match &step.action {
-        Some(Action::ReadFrames(range)) => read_frames(admin, layout.route(range)?, range.from).await,
-        Some(Action::ReadChecksums(range)) => read_copy_checksums(admin, layout.route(range)?, range).await,
+        Some(Action::ReadFrames(range)) => read_frames(admin, layout, range).await,
+        Some(Action::ReadChecksums(range)) => read_copy_checksums(admin, layout, range).await,
         Some(Action::ReadTieredFrames(range)) => Box::pin(read_tiered_frames(admin, layout, range)).await,
         Some(Action::Survey(_)) => Box::pin(survey_led_shards(admin, layout, step.includes_state)).await,
         Some(Action::ReadProducers(range)) => {
@@ -54,10 +54,15 @@ pub(super) async fn read_locally(
     }
 }
 
-/// Returns a page of a stored lane, and a result with the lane's end.
-async fn read_page(admin: &Admin, stored: Lane, from: u64) -> Result<(Vec<Frame>, v1::CopyResult), ApiError> {
-    let reader = admin.shard_host().reader().stored();
-    run_blocking(move || {
+/// Returns a page of a stored lane, and a result with the lane's end. Yields to publishes, unless they wait for the switch.
+async fn read_page(
+    admin: &Admin,
+    layout: &MoveLayout,
+    stored: Lane,
+    from: u64,
+) -> Result<(Vec<Frame>, v1::CopyResult), ApiError> {
+    let (reader, started_at) = (admin.shard_host().reader().stored(), std::time::Instant::now());
+    let (frames, result) = run_blocking(move || {
         // The end is read first, so that a missing frame before it was deleted, and is not merely late.
         let mut result = v1::CopyResult::default();
         if let Some(state) = reader.lane_state(stored)? {
@@ -66,17 +71,27 @@ async fn read_page(admin: &Admin, stored: Lane, from: u64) -> Result<(Vec<Frame>
         }
         Ok((reader.frames_to_copy(stored, Offset(from), PAGE_BYTES)?, result))
     })
-    .await
+    .await?;
+    if layout.switch_revision.is_none() {
+        let bytes = frames.iter().map(Frame::encoded_len).sum();
+        admin.shard_host().reader().yield_after_read(bytes, started_at).await;
+    }
+    Ok((frames, result))
 }
 
-async fn read_frames(admin: &Admin, route: LaneRoute, from: u64) -> Result<v1::CopyResult, ApiError> {
+async fn read_frames(
+    admin: &Admin,
+    layout: &MoveLayout,
+    range: &v1::CopyLane,
+) -> Result<v1::CopyResult, ApiError> {
+    let route = layout.route(range)?;
     if is_lane_stale(admin.reads(), route.lane).await? {
         return Err(blocked(format!(
             "log compaction has not removed the deleted keys of lane {} yet",
             route.lane
         )));
     }
-    let (frames, result) = read_page(admin, route.source, from).await?;
+    let (frames, result) = read_page(admin, layout, route.source, range.from).await?;
     // A replica that is being removed lacks frames that its region still has.
     local_leader(admin, route.source_shard)?;
     Ok(v1::CopyResult { frames: join_frames(&frames), frame_count: frames.len() as u32, ..result })
@@ -85,9 +100,10 @@ async fn read_frames(admin: &Admin, route: LaneRoute, from: u64) -> Result<v1::C
 /// Has no checksums if the copy does not reach the end of the range in time.
 async fn read_copy_checksums(
     admin: &Admin,
-    route: LaneRoute,
+    layout: &MoveLayout,
     range: &v1::CopyLane,
 ) -> Result<v1::CopyResult, ApiError> {
+    let route = layout.route(range)?;
     let (mut progress, deadline) =
         (local_leader(admin, route.target_shard)?.watch_progress(), Instant::now() + STEP_DURATION);
     loop {
@@ -96,7 +112,7 @@ async fn read_copy_checksums(
             .await?
             .map_or(0, |state| state.end_offset.0);
         if lane_end >= range.end {
-            let result = read_checksums(admin, route.target, range.from).await?;
+            let result = read_checksums(admin, layout, route.target, range.from).await?;
             return local_leader(admin, route.target_shard).map(|_| result);
         }
         if Instant::now() >= deadline || !matches!(timeout_at(deadline, progress.changed()).await, Ok(Ok(())))
@@ -108,10 +124,11 @@ async fn read_copy_checksums(
 
 pub(super) async fn read_checksums(
     admin: &Admin,
+    layout: &MoveLayout,
     stored: Lane,
     from: u64,
 ) -> Result<v1::CopyResult, ApiError> {
-    let (frames, result) = read_page(admin, stored, from).await?;
+    let (frames, result) = read_page(admin, layout, stored, from).await?;
     let checksums = frames.iter().map(|Frame { header, payload }| v1::CopyChecksum {
         previous_end: header.previous_end().0,
         offset: header.base_offset.0,

@@ -84,7 +84,7 @@ async fn verify_lane(
             return Ok(Verdict::Partial(from));
         }
         let (mut source, holder) = if has_source {
-            let source = read_checksums(admin, route.source, from).await?;
+            let source = read_checksums(admin, layout, route.source, from).await?;
             local_leader(admin, route.source_shard)?;
             (source.checksums, node)
         } else {

@@ -36,7 +36,7 @@ const _: () = assert!(
 );
 
 /// Number of copies of its header that a volume file stores when the header lists released files.
-const MAX_HEADER_COPIES: usize = 2;
+pub(super) const MAX_HEADER_COPIES: usize = 2;
 const FILE_MAGIC: &[u8; 8] = b"MRDNFILE";
 const HEADER_CRC_POSITION: usize = BLOCK_BYTES - 4;
 

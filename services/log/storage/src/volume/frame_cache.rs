@@ -2,16 +2,19 @@
 //!
 //! The log is mostly written with direct I/O, so older frames are not in the page cache, and filling the page cache
 //! costs several times the CPU of a direct read. A frame therefore goes through the page cache only when a consumer
-//! reads it from the disk a second time, which suggests that more consumers will follow.
+//! reads it from the disk a second time, which suggests that more consumers will follow. Small frames are
+//! cached only from that second read.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use super::buffer_pool::BufferPool;
+use super::error::ReadError;
 use super::file_cache::VolumeFiles;
+use super::shared_frames::SharedFrames;
 use crate::aligned::{BLOCK_BYTES, round_up_to_block};
 use crate::frame::{FRAME_HEADER_BYTES, Frame, MAX_FRAME_PAYLOAD_BYTES};
 use crate::location::FrameLocation;
@@ -36,6 +39,7 @@ pub(super) struct FrameCache {
     buffers: Arc<BufferPool>,
     /// The cached frames, oldest first.
     entries: Mutex<VecDeque<FrameCacheEntry>>,
+    small_frames: RwLock<SharedFrames>,
     /// A hash table of the frame locations that were recently read from the disk for consumers. A new hash overwrites
     /// the one in its slot.
     disk_read_history: Mutex<Vec<u64>>,
@@ -68,6 +72,7 @@ impl FrameCache {
         Self {
             buffers,
             entries: Mutex::default(),
+            small_frames: RwLock::default(),
             disk_read_history: Mutex::new(vec![0; DISK_READ_HISTORY_LEN]),
         }
     }
@@ -81,6 +86,22 @@ impl FrameCache {
             },
         );
         slot.unwrap_or_default().get_or_init(|| self.load(files, location, purpose)).clone()
+    }
+
+    /// Returns a small frame from the cache, or else from `read`.
+    pub fn get_small(
+        &self,
+        location: FrameLocation,
+        read: impl FnOnce() -> Result<Frame, ReadError>,
+    ) -> Result<Frame, ReadError> {
+        if let Some(frame) = self.small_frames.read().get(location) {
+            return Ok(frame);
+        }
+        let frame = read()?;
+        if self.record_disk_read(location) {
+            self.small_frames.write().insert(location, frame.clone());
+        }
+        Ok(frame)
     }
 
     /// Schedules a frame for [`Self::read_ahead`], unless it is already cached or the cache has no room.
@@ -99,8 +120,9 @@ impl FrameCache {
         }
     }
 
-    /// Evicts the frames that were not used since the last call. Returns whether the cache is now empty.
+    /// Evicts the frames that were not used since the last call. Returns whether no large frame is left.
     pub fn evict_idle(&self) -> bool {
+        self.small_frames.write().evict_older();
         let mut entries = self.entries.lock();
         entries.retain_mut(|entry| !std::mem::replace(&mut entry.is_idle, true));
         entries.is_empty()

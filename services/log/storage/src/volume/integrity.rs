@@ -39,18 +39,24 @@ fn body_crc_from_frame_headers(seed: CrcSeed, body: &[u8]) -> Option<u32> {
     while let Some(kind) = body.get(byte_offset) {
         let remaining_bytes = &body[byte_offset..];
         if *kind >= MIN_RECORD_KIND_BYTE {
-            crc = crc32c_append(crc, remaining_bytes.get(..VOLUME_RECORD_BYTES)?);
+            crc = append_entry_crc(crc, remaining_bytes.get(..VOLUME_RECORD_BYTES)?, None);
             byte_offset += VOLUME_RECORD_BYTES;
             continue;
         }
         let frame = FrameHeader::decode(remaining_bytes)
             .ok()
             .filter(|frame| frame.frame_len() <= remaining_bytes.len())?;
-        crc = crc32c_append(crc, &remaining_bytes[..FRAME_HEADER_BYTES]);
-        crc = crc32c_combine(crc, frame.payload_crc, frame.frame_len() - FRAME_HEADER_BYTES);
+        crc = append_entry_crc(crc, remaining_bytes, Some(&frame));
         byte_offset += frame.frame_len();
     }
     Some(crc)
+}
+
+/// Extends a round's CRC by the record or `frame` at the start of `bytes`, which need not include a payload.
+pub(super) fn append_entry_crc(crc: u32, bytes: &[u8], frame: Option<&FrameHeader>) -> u32 {
+    let Some(frame) = frame else { return crc32c_append(crc, &bytes[..VOLUME_RECORD_BYTES]) };
+    let crc = crc32c_append(crc, &bytes[..FRAME_HEADER_BYTES]);
+    crc32c_combine(crc, frame.payload_crc, frame.frame_len() - FRAME_HEADER_BYTES)
 }
 
 #[cfg(test)]

@@ -14,20 +14,20 @@ use super::file_cache::{VolumeFile, VolumeFiles};
 use super::frame_cache::{FrameCache, MIN_LARGE_FRAME_BYTES, ReadPurpose};
 use super::mark::VolumeMarkFile;
 use super::scan::ScannedFile;
+use super::scan_window::ScanWindow;
 use super::span_cache::{FileSpanCache, MAX_FILE_SPAN_BYTES};
-use crate::aligned::{AlignedBuf, BLOCK_BYTES, round_up_to_block};
+use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, Frame, FrameHeader, MAX_FRAME_HEADER_BYTES, MAX_FRAME_PAYLOAD_BYTES};
 use crate::identity::VolumeCrcSecret;
+use crate::io_scheduler::IoScheduler;
 use crate::location::FrameLocation;
 
-/// Bytes read at a time when scanning a file, so that writes do not wait behind a whole-file read.
-const SCAN_CHUNK_BYTES: usize = 1024 * 1024;
-
-/// The memory that all readers of a volume share.
+/// The memory and the schedule that all readers of a volume share.
 pub(super) struct ReadCaches {
     file_spans: FileSpanCache,
     frames: FrameCache,
     buffers: Arc<BufferPool>,
+    scheduler: Arc<IoScheduler>,
 }
 
 impl ReadCaches {
@@ -35,7 +35,7 @@ impl ReadCaches {
     pub fn new(file_bytes: u64) -> Self {
         let buffers = Arc::<BufferPool>::default();
         let file_spans = FileSpanCache::new(file_bytes, Arc::clone(&buffers));
-        Self { file_spans, frames: FrameCache::new(Arc::clone(&buffers)), buffers }
+        Self { file_spans, frames: FrameCache::new(Arc::clone(&buffers)), buffers, scheduler: Arc::default() }
     }
 }
 
@@ -57,7 +57,7 @@ impl std::fmt::Debug for VolumeReader {
 impl VolumeReader {
     /// Maximum size of a span, the aligned chunk of a file that is read and cached as a unit.
     pub const MAX_FILE_SPAN_BYTES: u64 = MAX_FILE_SPAN_BYTES;
-    /// Minimum size of a frame that [`VolumeReader::read_cached_frame`] caches and that can be read ahead.
+    /// Minimum size of a frame that is read with direct I/O, and can be read ahead.
     pub const MIN_LARGE_FRAME_BYTES: u32 = MIN_LARGE_FRAME_BYTES;
 
     pub(super) fn new(
@@ -74,6 +74,11 @@ impl VolumeReader {
         Arc::clone(&self.mark_file)
     }
 
+    /// Returns the scheduler of this volume's background work.
+    pub fn scheduler(&self) -> &Arc<IoScheduler> {
+        &self.caches.scheduler
+    }
+
     /// Returns each file's number and length in ascending order. The last file is still being written.
     pub fn file_numbers_and_lengths(&self) -> Vec<(u64, u64)> {
         self.files.synced_lengths()
@@ -85,21 +90,14 @@ impl VolumeReader {
         self.files.remove(number)
     }
 
-    /// Reads all entries of a sealed file, bypassing the page cache. `None` if the file does not exist.
+    /// Reads all entries of a sealed file, as background work that bypasses the page cache. `None` if the file does not
+    /// exist. Large payloads are not read, and count as intact.
     ///
     /// # Errors
     /// Fails on an I/O error.
     pub fn scan(&self, number: u64) -> io::Result<Option<ScannedFile>> {
         let Some(file) = self.files.get(number) else { return Ok(None) };
-        let aligned_file_len = round_up_to_block(file.synced_len());
-        let mut bytes = AlignedBuf::with_capacity(0);
-        bytes.set_len(aligned_file_len as usize);
-        for (chunk, byte_offset) in
-            bytes.bytes_mut().chunks_mut(SCAN_CHUNK_BYTES).zip((0u64..).step_by(SCAN_CHUNK_BYTES))
-        {
-            file.read_at_uncached(chunk, byte_offset)?;
-        }
-        Ok(Some(ScannedFile::parse(bytes.bytes(), &self.crc_secret, number)))
+        ScannedFile::skim(ScanWindow::new(&file, self.scheduler()), &self.crc_secret, number).map(Some)
     }
 
     /// Returns the size in bytes of a span, the unit in which the span cache reads volume files. Spans start at
@@ -151,7 +149,7 @@ impl VolumeReader {
         check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame)
     }
 
-    /// Like [`VolumeReader::read_expected_frame`], but a large frame comes from the frame cache or from a direct read.
+    /// Like [`VolumeReader::read_expected_frame`], but uses the frame cache, and reads a large frame with direct I/O.
     ///
     /// # Errors
     /// Same as [`VolumeReader::read_expected_frame`].
@@ -162,13 +160,15 @@ impl VolumeReader {
         seq: Seq,
         purpose: ReadPurpose,
     ) -> Result<Frame, ReadError> {
-        if location.len >= MIN_LARGE_FRAME_BYTES
-            && let Some(frame) = self.caches.frames.get(&self.files, location, purpose)
-        {
-            return check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame);
-        }
-        // The frame is small, or the cache failed to load it. A normal read returns the frame or reports the error.
-        self.read_expected_frame(location, shard, seq)
+        let frame = if location.len >= MIN_LARGE_FRAME_BYTES {
+            // If the cache fails to load the frame, a normal read returns it or reports the error.
+            self.caches.frames.get(&self.files, location, purpose).map_or_else(|| self.read(location), Ok)
+        } else if purpose == ReadPurpose::Delivery {
+            self.caches.frames.get_small(location, || self.read(location))
+        } else {
+            self.read(location)
+        }?;
+        check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame)
     }
 
     /// Schedules a frame for [`VolumeReader::read_scheduled_frames`], if it is large and the frame cache has room.

@@ -24,6 +24,7 @@ use std::time::{Duration, Instant};
 use meridian_types::{Seq, ShardId};
 use parking_lot::{Condvar, Mutex, RwLock};
 
+use crate::io_scheduler::IoScheduler;
 use crate::location::FrameLocation;
 use crate::record::VolumeEntry;
 use crate::volume::{FileGroup, PendingReplayPoints, SpareFilePool, Volume, VolumeReader, WriteError};
@@ -121,6 +122,7 @@ struct SharedWriterState {
     is_out_of_space: AtomicBool,
     file_pool: Arc<SpareFilePool>,
     replay_points: PendingReplayPoints,
+    scheduler: Arc<IoScheduler>,
 }
 
 #[derive(Default)]
@@ -167,6 +169,7 @@ impl VolumeWriter {
         let shared = Arc::new(SharedWriterState {
             file_pool: volume.file_pool(),
             replay_points: volume.replay_points(),
+            scheduler: Arc::clone(volume.reader().scheduler()),
             rounds_in_flight_lock: RwLock::new(()),
             round_writer: Mutex::new(Some(RoundWriter::new(volume))),
             queue: Mutex::default(),

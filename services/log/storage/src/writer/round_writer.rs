@@ -35,6 +35,8 @@ pub(super) struct PreparedRound {
     pub write: RoundWrite,
     pub body_bytes: usize,
     pub frame_count: u64,
+    /// The size of the new frames, except for the copies of a stream move.
+    pub foreground_bytes: u64,
     /// Whether pending entries did not fit in the round.
     pub has_leftover_entries: bool,
 }
@@ -112,8 +114,15 @@ impl RoundWriter {
         if !can_begin {
             return Ok(None);
         }
-        let frame_count =
-            entries().take(count).filter(|entry| matches!(entry, VolumeEntry::Frame(_))).count() as u64;
+        let (mut frame_count, mut foreground_bytes) = (0, 0);
+        for entry in entries().take(count) {
+            if let VolumeEntry::Frame(frame) = entry {
+                frame_count += 1;
+                if frame.header.extension.source.is_none() {
+                    foreground_bytes += frame.encoded_len() as u64;
+                }
+            }
+        }
         let result = match self.volume.reject_if_using_disk_reserve() {
             Ok(()) if count > 0 => self.volume.begin_round(entries().take(count)).map(Some),
             result => result.map(|()| None),
@@ -126,7 +135,13 @@ impl RoundWriter {
         if write.is_none() {
             self.complete_submissions(Vec::new(), shared);
         }
-        Ok(write.map(|write| PreparedRound { write, body_bytes, frame_count, has_leftover_entries }))
+        Ok(write.map(|write| PreparedRound {
+            write,
+            body_bytes,
+            frame_count,
+            foreground_bytes,
+            has_leftover_entries,
+        }))
     }
 
     /// Marks the next `count` entries, and the skipped entries around them, as being in a round.

@@ -37,6 +37,9 @@ fn write_next_round(
     let ended_at = Instant::now();
     let Some(writer_state) = round_writer.as_mut() else { return Ok(false) };
     writer_state.end_round(round.write, shared)?;
+    if round.foreground_bytes > 0 {
+        shared.scheduler.record_write(round.foreground_bytes, ended_at);
+    }
     let mut queue = shared.queue.lock();
     queue.last_write_at = Some(ended_at);
     let is_small = round.body_bytes as u64 <= MAX_INLINE_WRITE_BYTES;

@@ -1,4 +1,4 @@
-//! Tests that span reads and cached reads of large frames return the same frames as individual reads.
+//! Tests that span reads, cached reads and scans return the same frames as individual reads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -6,7 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use crate::common::{VolumeModel, formatted_disk, shard};
 use meridian_storage::disk::{DiskObserver, ObservedDisk};
 use meridian_storage::volume::{ReadPurpose, volume_file_name};
-use meridian_storage::{FrameLocation, ReadError, SimDisk, Volume, VolumeConfig, VolumeEntry, VolumeReader};
+use meridian_storage::{
+    DiskIdentity, FrameLocation, ReadError, ScannedFile, SimDisk, Volume, VolumeConfig, VolumeEntry,
+    VolumeReader,
+};
 use meridian_types::{LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::seq::SliceRandom;
@@ -190,4 +193,77 @@ fn large_frame_is_read_ahead_directly_and_reread_through_page_cache() {
     assert_eq!(count_direct_reads(ReadPurpose::Delivery), 0, "a consumer's second read fills the page cache");
     evict();
     assert_eq!(count_direct_reads(ReadPurpose::Replication), 1);
+}
+
+#[test]
+fn consumers_share_small_frames_from_the_second_read_until_they_are_idle() {
+    let disk = formatted_disk(6);
+    let (volume, frames) = build_volume(&disk);
+    let (reader, (id, seq, location)) = (volume.reader(), frames[0]);
+    let read = |purpose| reader.read_cached_frame(location, id, seq, purpose);
+    // While the frame is damaged on the disk, only a read from memory succeeds.
+    let toggle_damage =
+        || assert!(disk.flip_bits(&volume_file_name(location.file_number), location.byte_offset + 40, 4));
+    let frame = read(ReadPurpose::Delivery).unwrap();
+    toggle_damage();
+    assert!(read(ReadPurpose::Delivery).is_err(), "a single consumer fills no cache");
+    toggle_damage();
+    read(ReadPurpose::Delivery).unwrap();
+    toggle_damage();
+    assert_eq!(read(ReadPurpose::Delivery).unwrap(), frame);
+    assert!(read(ReadPurpose::Replication).is_err());
+    (0..2).for_each(|_| reader.evict_idle_file_spans());
+    assert!(read(ReadPurpose::Delivery).is_err());
+}
+
+fn parse_whole_file(disk: &SimDisk, volume: &Volume, file: u64) -> ScannedFile {
+    let (_, len) =
+        volume.reader().file_numbers_and_lengths().into_iter().find(|(other, _)| *other == file).unwrap();
+    let bytes = disk.contents(&volume_file_name(file)).unwrap();
+    ScannedFile::parse(&bytes[..len as usize], &DiskIdentity::read(disk).unwrap().crc_secret, file)
+}
+
+#[test]
+fn scan_finds_the_same_entries_and_header_damage_as_a_whole_read() {
+    let disk = formatted_disk(7);
+    let (volume, frames) = build_volume(&disk);
+    for &(_, _, FrameLocation { file_number, byte_offset, .. }) in frames.iter().step_by(3) {
+        let scan = || volume.reader().scan(file_number).unwrap().unwrap();
+        assert_eq!(scan(), parse_whole_file(&disk, &volume, file_number));
+        assert!(scan().next_round_number().is_some());
+        // Damage the frame's header, and then the round's.
+        for position in [byte_offset + 40, byte_offset - 20] {
+            assert!(disk.flip_bits(&volume_file_name(file_number), position, 4));
+            assert_eq!(scan(), parse_whole_file(&disk, &volume, file_number));
+            assert!(disk.flip_bits(&volume_file_name(file_number), position, 4));
+        }
+    }
+}
+
+#[derive(Default)]
+struct DirectReadBytes(AtomicUsize);
+
+impl DiskObserver for DirectReadBytes {
+    fn before_uncached_read(&self, bytes: usize) {
+        self.0.fetch_add(bytes, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn scan_skips_large_payloads() {
+    let (disk, read_bytes) = (formatted_disk(8), Arc::new(DirectReadBytes::default()));
+    let observed_disk = Arc::new(ObservedDisk::new(disk.clone(), read_bytes.clone()));
+    let (mut volume, _) = Volume::open(observed_disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    let mut model = VolumeModel::default();
+    for _ in 0..5 {
+        let frame = |no| VolumeEntry::Frame(model.next_frame(shard(no), LogEpoch(1), vec![7; 250_000]));
+        let entries =
+            [VolumeEntry::AppliedSeq { shard: shard(0), through_seq: Seq::ZERO }, frame(0), frame(1)];
+        let locations = volume.write_round(&entries).unwrap();
+        model.apply(&entries, Some(&locations));
+    }
+    let (file, written_bytes) = volume.reader().write_position();
+    read_bytes.0.store(0, Ordering::Relaxed);
+    assert_eq!(volume.reader().scan(file).unwrap().unwrap(), parse_whole_file(&disk, &volume, file));
+    assert!(read_bytes.0.load(Ordering::Relaxed) < written_bytes as usize / 5);
 }

@@ -122,21 +122,8 @@ fn latency_chart(row: &Benchmark, trials: BenchmarkTrials<'_>) -> Result<String,
             .x_desc("percentile")
             .y_desc("ms")
             .draw()?;
-        for (name, points, style) in &series {
-            let style = *style;
-            chart
-                .draw_series(LineSeries::new(points.iter().copied(), style))?
-                .label(name.clone())
-                .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], style));
-        }
-        chart
-            .configure_series_labels()
-            .position(SeriesLabelPosition::UpperLeft)
-            .label_font(("sans-serif", 15))
-            .border_style(BLACK)
-            .background_style(WHITE.mix(0.8))
-            .draw()?;
-        Ok(())
+        let lines = series.iter().map(|(name, points, style)| (name.clone(), points.clone(), *style));
+        draw_lines_with_legend(&mut chart, lines, 0, SeriesLabelPosition::UpperLeft)
     })
 }
 
@@ -187,22 +174,38 @@ fn latency_by_throughput_chart(row: &Benchmark, trials: BenchmarkTrials<'_>) -> 
             .x_desc("events/s")
             .y_desc("end-to-end p99, ms")
             .draw()?;
-        for curve in &curves {
-            let style = curve.colour.filled().stroke_width(2);
-            chart
-                .draw_series(LineSeries::new(curve.points.iter().copied(), style).point_size(3))?
-                .label(curve.system.label())
-                .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], style));
-        }
-        chart
-            .configure_series_labels()
-            .position(SeriesLabelPosition::LowerRight)
-            .label_font(("sans-serif", 15))
-            .border_style(BLACK)
-            .background_style(WHITE.mix(0.8))
-            .draw()?;
-        Ok(())
+        let lines = curves
+            .iter()
+            .map(|curve| (curve.system.label(), curve.points.clone(), curve.colour.filled().stroke_width(2)));
+        draw_lines_with_legend(&mut chart, lines, 3, SeriesLabelPosition::LowerRight)
     })
+}
+
+/// Draws each line from its name, points and style. A `point_size_px` of 0 draws no markers.
+pub fn draw_lines_with_legend<'a, 'b: 'a, X, Y>(
+    chart: &mut ChartContext<'a, SVGBackend<'b>, Cartesian2d<X, Y>>,
+    lines: impl Iterator<Item = (impl Into<String>, Vec<(f64, f64)>, ShapeStyle)>,
+    point_size_px: u32,
+    legend_position: SeriesLabelPosition,
+) -> Result<(), Box<dyn std::error::Error>>
+where
+    X: Ranged<ValueType = f64>,
+    Y: Ranged<ValueType = f64>,
+{
+    for (name, points, style) in lines {
+        chart
+            .draw_series(LineSeries::new(points, style).point_size(point_size_px))?
+            .label(name)
+            .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], style));
+    }
+    chart
+        .configure_series_labels()
+        .position(legend_position)
+        .label_font(("sans-serif", 15))
+        .border_style(BLACK)
+        .background_style(WHITE.mix(0.8))
+        .draw()?;
+    Ok(())
 }
 
 /// Returns the median latency over all repetitions at each percentile. The x value is the number of nines: 90 % is 1

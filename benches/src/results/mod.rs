@@ -7,6 +7,7 @@ mod tables;
 #[cfg(test)]
 mod tests;
 
+pub use self::charts::draw_lines_with_legend;
 pub use self::evaluation::median;
 pub use self::files::{publish_results_to_docs, write_report};
 

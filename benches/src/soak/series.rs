@@ -6,7 +6,7 @@ use plotters::prelude::*;
 use crate::error::BenchError;
 use crate::figures::BenchMeasurement;
 use crate::plan::TargetBound;
-use crate::results::median;
+use crate::results::{draw_lines_with_legend, median};
 
 const CHART_WIDTH_PX: u32 = 900;
 const PANEL_HEIGHT_PX: u32 = 190;
@@ -82,21 +82,14 @@ fn draw_chart_panels(
             .y_label_area_size(60)
             .build_cartesian_2d(0.0..minutes, 0.0..max_value * 1.15)?;
         chart.configure_mesh().light_line_style(TRANSPARENT).y_labels(5).x_desc("minutes").draw()?;
-        for ((node, values), colour) in series.samples_by_node.iter().zip(LINE_COLOURS.into_iter().cycle()) {
-            let style = colour.stroke_width(2);
+        let colours = LINE_COLOURS.into_iter().cycle();
+        let lines = series.samples_by_node.iter().zip(colours).map(|((node, values), colour)| {
             let minute_of = |index: usize| minutes * (index + 1) as f64 / values.len() as f64;
-            let points = values.iter().enumerate().map(|(index, value)| (minute_of(index), *value));
-            chart
-                .draw_series(LineSeries::new(points, style))?
-                .label(node.clone())
-                .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], style));
-        }
-        chart
-            .configure_series_labels()
-            .position(SeriesLabelPosition::LowerRight)
-            .border_style(BLACK)
-            .background_style(WHITE.mix(0.8))
-            .draw()?;
+            let points: Vec<(f64, f64)> =
+                values.iter().enumerate().map(|(index, value)| (minute_of(index), *value)).collect();
+            (node.clone(), points, colour.stroke_width(2))
+        });
+        draw_lines_with_legend(&mut chart, lines, 0, SeriesLabelPosition::LowerRight)?;
     }
     area.present()?;
     Ok(())

@@ -50,11 +50,13 @@ pub struct BenchMeasurement {
 }
 
 impl BenchMeasurement {
+    pub fn misses_target(&self) -> bool {
+        self.target_bound.is_some_and(|bound| !bound.is_met(self.value_checked_against_target))
+    }
+
     fn into_table_cells(self) -> Vec<String> {
         let value_text = format!("{:.3}", self.value_checked_against_target);
-        let is_missed =
-            self.target_bound.is_some_and(|bound| !bound.is_met(self.value_checked_against_target));
-        let value_text = if is_missed { format!("**{value_text}**") } else { value_text };
+        let value_text = if self.misses_target() { format!("**{value_text}**") } else { value_text };
         let bound = self.target_bound.map(|bound| bound.to_string()).unwrap_or_default();
         vec![self.label, self.measured_text, self.baseline_text, value_text, bound]
     }

@@ -115,7 +115,7 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Runs the retention suite instead of the standard benchmarks, to compare the cost of retention with the raw
-    /// disk's performance. Its cases are turnover, settling, mirror, idle, scrub and backup.
+    /// disk's performance. Its cases are turnover, settling, mirror, idle, scrub, backup and background.
     /// A PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["full", "quick", "case", "turns", "records"])]
     retention: Option<f64>,
@@ -170,7 +170,7 @@ struct Args {
     messaging: Option<f64>,
     /// Runs the soak test for MINUTES instead of the standard benchmarks. Its chart is written next to --out, or to
     /// soak.svg.
-    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
+    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "60", conflicts_with_all = ["history", "survival", "ordered", "schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
     soak: Option<f64>,
     /// Lists the benchmarks and their cases.
     #[arg(long)]

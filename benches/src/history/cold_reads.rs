@@ -147,10 +147,8 @@ pub async fn measure_one_partition(
 /// Makes the full stream tiered, so that its segments have the default size. Returns its lanes from before the eviction.
 async fn evict(cluster: &MeridianCluster) -> Result<Vec<KeptLane>, BenchError> {
     let admin = cluster.regions()[0].client.admin();
-    let (lanes, stream) = (admin.retention(STREAM, None).await?.lanes, admin.get_stream(STREAM).await?);
-    let mut settings = stream.settings.unwrap_or_default();
-    settings.labels.insert(LocalRetention::LABEL.into(), "1".into());
-    admin.update_stream(STREAM, settings, stream.version).await?;
+    let lanes = admin.retention(STREAM, None).await?.lanes;
+    cluster.add_labels(STREAM, &[(LocalRetention::LABEL, "1")]).await?;
     let is_uploaded = |lane: &KeptLane| lane.tiered.as_ref().map_or(0, |tiered| tiered.next) == lane.next;
     wait_for("the upload", async || Ok(admin.retention(STREAM, None).await?.lanes.iter().all(is_uploaded)))
         .await?;

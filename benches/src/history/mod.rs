@@ -70,7 +70,7 @@ async fn restart_node(bench: &BenchRunner<'_>, cluster: &mut MeridianCluster) ->
     cluster.stored_event_count(0, STREAM).await.map(drop)
 }
 
-fn stream_settings(partitions: u32, labels: &[(&str, &str)]) -> StreamSettings {
+pub fn stream_settings(partitions: u32, labels: &[(&str, &str)]) -> StreamSettings {
     let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     StreamSettings { partitions, labels, ..StreamSettings::default() }
 }

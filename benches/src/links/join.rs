@@ -17,7 +17,7 @@ use super::{DESTINATION_REGION_INDEX, expect_meridian_cluster, wait_until_stored
 use crate::cluster::Cluster;
 use crate::error::{BenchError, wrap_io_error};
 use crate::figures::{BenchMeasurement, WorkloadScale};
-use crate::latency::Latencies;
+use crate::latency::{Latencies, LatencyQuantiles};
 use crate::measure::BenchRunner;
 use crate::meridian::MeridianCluster;
 use crate::plan::{SecurityMode, SystemUnderTest, TargetBound, Topology, VALUE_BYTES};
@@ -29,7 +29,7 @@ const BACKLOG_STREAM: &str = "backlog";
 const FIXED_RATE_STREAM: &str = "paced";
 const BACKLOG_EVENTS: u64 = 1_000_000;
 const REPETITIONS: u64 = 3;
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(1);
+const PUBLISHED_EVENTS_PER_SEC: u32 = 1_000;
 /// How long the baseline ack latency is measured, once the new region has caught up.
 const BASELINE_MEASUREMENT_PERIOD: Duration = Duration::from_secs(4);
 const TMPFS_PATH: &str = "/dev/shm";
@@ -44,11 +44,17 @@ enum DestinationStorage {
 }
 
 /// A directory in memory, which is removed on drop.
-struct TmpfsDir(PathBuf);
+pub struct TmpfsDir(PathBuf);
 
 impl TmpfsDir {
+    /// Returns whether there is enough free memory for the destination node's data.
+    pub fn has_room() -> bool {
+        rustix::fs::statvfs(TMPFS_PATH)
+            .is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= MIN_FREE_MEMORY_BYTES)
+    }
+
     /// Creates the directory, and a symbolic link to it in place of the destination node's directory.
-    fn create_and_symlink_into(cluster_dir: &Path) -> std::io::Result<Self> {
+    pub fn create_and_symlink_into(cluster_dir: &Path) -> std::io::Result<Self> {
         let path = Path::new(TMPFS_PATH).join(format!("meridian-bench-{}", std::process::id()));
         std::fs::create_dir(&path)?;
         let dir = Self(path);
@@ -81,8 +87,7 @@ pub async fn measure(
     scale: WorkloadScale,
 ) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut figures = measure_with_storage(bench, scale, DestinationStorage::SharedDisk).await?;
-    let free_bytes = rustix::fs::statvfs(TMPFS_PATH).map_or(0, |stats| stats.f_bavail * stats.f_frsize);
-    if free_bytes >= MIN_FREE_MEMORY_BYTES {
+    if TmpfsDir::has_room() {
         figures.extend(measure_with_storage(bench, scale, DestinationStorage::Memory).await?);
     } else {
         eprintln!("  skipped with the destination in memory: {TMPFS_PATH} has too little free space");
@@ -190,7 +195,7 @@ async fn start_cluster(
 
 /// Lets a process run only on cores that no other process wants. A nice value is not enough, because the process would
 /// still keep its core until the scheduler's next tick.
-async fn set_idle_scheduling_policy(pid: u32) -> Result<(), BenchError> {
+pub async fn set_idle_scheduling_policy(pid: u32) -> Result<(), BenchError> {
     let mut command = Command::new("chrt");
     command.args(["--all-tasks", "--idle", "--pid", "0", &pid.to_string()]);
     // Retry, because `chrt` fails if one of the process's threads has just ended.
@@ -224,12 +229,24 @@ async fn ack_p99_during<T>(
     cluster: &MeridianCluster,
     work: impl Future<Output = T>,
 ) -> Result<(f64, T), BenchError> {
-    let publisher =
-        cluster.regions()[0].client.publisher(FIXED_RATE_STREAM, PublisherOptions::default()).await?;
+    let (quantiles, result) =
+        Box::pin(ack_latencies_during(cluster, FIXED_RATE_STREAM, PUBLISHED_EVENTS_PER_SEC, work)).await?;
+    Ok((quantiles.p99_micros.max(1) as f64, result))
+}
+
+/// Publishes to `stream` in the first region while `work` runs. Returns the ack latencies and the result of `work`.
+pub async fn ack_latencies_during<T>(
+    cluster: &MeridianCluster,
+    stream: &str,
+    events_per_sec: u32,
+    work: impl Future<Output = T>,
+) -> Result<(LatencyQuantiles, T), BenchError> {
+    let publisher = cluster.regions()[0].client.publisher(stream, PublisherOptions::default()).await?;
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     // The first event opens the connection, so it is not measured.
     publisher.send(Event::new(value.clone())).await?.await?;
-    let (mut work, mut ticker, mut deliveries) = (Box::pin(work), interval(PUBLISH_INTERVAL), Vec::new());
+    let mut ticker = interval(Duration::from_secs(1) / events_per_sec);
+    let (mut work, mut deliveries) = (Box::pin(work), Vec::new());
     let result = loop {
         tokio::select! {
             result = &mut work => break result,
@@ -241,5 +258,5 @@ async fn ack_p99_during<T>(
         latencies.record(delivery.await?.latency);
     }
     let quantiles = latencies.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))?;
-    Ok((quantiles.p99_micros.max(1) as f64, result))
+    Ok((quantiles, result))
 }

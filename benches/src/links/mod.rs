@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use meridian_sdk::v1::LinkUpdate;
 use tokio::time::sleep;
 
+pub use self::join::{TmpfsDir, ack_latencies_during, set_idle_scheduling_policy};
 pub use self::proxy::Proxy;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::cluster::Cluster;

@@ -32,6 +32,7 @@ struct ProxyState {
     /// The capacity of each connection. Zero means unlimited.
     max_bytes_per_sec: AtomicU64,
     disconnect_signal: Notify,
+    cut_connection_count: AtomicU64,
 }
 
 impl Proxy {
@@ -50,7 +51,10 @@ impl Proxy {
                         let Ok((client, _)) = accepted else { return };
                         connections.spawn(forward_connection(client, target.clone(), task_state.clone()));
                     }
-                    () = task_state.disconnect_signal.notified() => connections.abort_all(),
+                    () = task_state.disconnect_signal.notified() => {
+                        task_state.cut_connection_count.fetch_add(connections.len() as u64, Relaxed);
+                        connections.abort_all();
+                    }
                     Some(_) = connections.join_next() => {}
                 }
             }
@@ -75,6 +79,10 @@ impl Proxy {
 
     pub fn cut_connections(&self) {
         self.state.disconnect_signal.notify_one();
+    }
+
+    pub fn cut_connection_count(&self) -> u64 {
+        self.state.cut_connection_count.load(Relaxed)
     }
 }
 

@@ -210,6 +210,16 @@ impl MeridianCluster {
         Ok(())
     }
 
+    /// Adds labels to a stream, and keeps its other settings.
+    pub async fn add_labels(&self, stream: &str, labels: &[(&str, &str)]) -> Result<(), BenchError> {
+        let admin = self.regions[0].client.admin();
+        let current = admin.get_stream(stream).await?;
+        let mut settings = current.settings.unwrap_or_default();
+        settings.labels.extend(labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())));
+        Box::pin(admin.update_stream(stream, settings, current.version)).await?;
+        Ok(())
+    }
+
     /// Creates `streams` idle streams with the given retention, where `None` means unlimited.
     ///
     /// # Errors
@@ -377,6 +387,10 @@ impl MeridianCluster {
 
     pub fn first_node(&mut self) -> &mut Node {
         &mut self.nodes[0]
+    }
+
+    pub fn node_mut(&mut self, index: usize) -> &mut Node {
+        &mut self.nodes[index]
     }
 
     /// Stops all nodes and deletes their data.

@@ -14,7 +14,7 @@ pub use calls::UnaryPublisher;
 pub use cluster::{MeridianCluster, Region, idle_stream_name};
 pub use connection::{GroupClient, connect_event_client, connect_group_client};
 pub use messages::StreamingPublisher;
-pub use node::NodeSpec;
+pub use node::{NodeSpec, create_directory_bucket};
 pub use reader::Reader;
 pub use sdk::SdkPublisher;
 pub use security::issue_shared_certificates;

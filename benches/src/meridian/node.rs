@@ -1,6 +1,8 @@
 //! Configures and runs one Meridian node. The process is killed on drop.
 
+use std::fs::Permissions;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -166,12 +168,22 @@ impl Node {
     /// # Errors
     /// Fails if the node is unreachable or has no such metric.
     pub async fn fetch_metric(&self, name: &str) -> Result<f64, BenchError> {
+        self.fetch_metrics([name]).await.map(|[value]| value)
+    }
+
+    /// Like [`Node::fetch_metric`], for several metrics in one request.
+    pub async fn fetch_metrics<const N: usize>(&self, names: [&str; N]) -> Result<[f64; N], BenchError> {
         let text = http_get(&self.spec.address_of_port(2), "/metrics")
             .await
             .map_err(wrap_io_error("read a node's metrics"))?;
-        let metric_value =
-            text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-        metric_value.ok_or_else(|| BenchError::other(format!("a node has no metric {name}")))
+        let mut values = [0.0_f64; N];
+        for (value, name) in values.iter_mut().zip(names) {
+            *value = text
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse::<f64>().ok())
+                .ok_or_else(|| BenchError::other(format!("a node has no metric {name}")))?;
+        }
+        Ok(values)
     }
 
     /// Returns the I/O mode that the node uses for large write rounds, as reported in its log, or `None` if the node
@@ -243,6 +255,16 @@ impl Node {
             .map_err(wrap_io_error("wait for a node"))?;
         Ok(())
     }
+}
+
+/// Creates a bucket and its master key in `dir`, an absolute path. Returns the `[tiering]` table that uses them.
+pub fn create_directory_bucket(dir: &Path) -> Result<String, BenchError> {
+    let (bucket, key_file) = (dir.join("objects"), dir.join("master.key"));
+    std::fs::create_dir_all(&bucket)
+        .and_then(|()| std::fs::write(&key_file, "A".repeat(43) + "="))
+        .and_then(|()| std::fs::set_permissions(&key_file, Permissions::from_mode(0o600)))
+        .map_err(wrap_io_error(format!("create a bucket in {}", dir.display())))?;
+    Ok(format!("[tiering]\nurl = '{}'\nkey_file = '{}'\n", bucket.display(), key_file.display()))
 }
 
 fn node_command(

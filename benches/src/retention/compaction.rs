@@ -11,10 +11,11 @@ use crate::ack_tracker::PublishStats;
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
+use crate::meridian::MeridianCluster;
 use crate::plan::{PublishLoad, TargetBound, VALUE_BYTES};
 use crate::text::format_quantiles;
 
-const RETAINED_STREAM: &str = "kept";
+pub const RETAINED_STREAM: &str = "kept";
 const DELETED_STREAM: &str = "deleted";
 const FIXED_RATE_STREAM: &str = "paced";
 /// The amount of data, in GiB, written to each of two streams: the one that is retained and the one that is deleted.
@@ -27,36 +28,56 @@ const DEAD_BYTES_METRIC: &str = "meridian_volume_dead_bytes";
 /// Compaction counts as finished when fewer dead bytes than this remain. The value is about the size of one volume
 /// file.
 const MAX_DEAD_BYTES_AFTER_COMPACTION: f64 = 64e6;
-const COMPACTED_FILES_METRIC: &str = "meridian_settled_files_total";
+pub const COMPACTED_FILES_METRIC: &str = "meridian_settled_files_total";
+
+/// Creates the retained and the deleted stream, and writes these GiB to them, so that they share every volume file.
+pub async fn fill_interleaved_streams(
+    bench: &BenchRunner<'_>,
+    cluster: &Cluster,
+    scale: WorkloadScale,
+    [retained_gib, deleted_gib]: [f64; 2],
+) -> Result<(), BenchError> {
+    let streams = [(RETAINED_STREAM, retained_gib), (DELETED_STREAM, deleted_gib)];
+    for (stream, _) in streams {
+        cluster.create_stream(stream).await?;
+    }
+    let fill_count = scale.scale_count(INTERLEAVED_WRITES_PER_STREAM);
+    for _ in 0..fill_count {
+        for (stream, gib) in streams {
+            let events = scale.scale_gib_to_bytes(gib) / VALUE_BYTES as u64;
+            bench.fill_stream(cluster, stream, (events / fill_count).max(1)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes one of the interleaved streams, and waits until the node has compacted a volume file.
+pub async fn start_reclaiming(cluster: &MeridianCluster, scale: WorkloadScale) -> Result<(), BenchError> {
+    let files_before = cluster.metric_sum(COMPACTED_FILES_METRIC).await?;
+    cluster.regions()[0].client.admin().delete_stream(DELETED_STREAM).await?;
+    let started = Instant::now();
+    while cluster.metric_sum(COMPACTED_FILES_METRIC).await? <= files_before {
+        if started.elapsed() > DEFAULT_STEP_TIMEOUT {
+            return Err(BenchError::other("a deleted stream's files are not settled"));
+        }
+        sleep(scale.scaled_duration(1.0) / 10).await;
+    }
+    Ok(())
+}
 
 pub async fn measure(
     bench: &BenchRunner<'_>,
     scale: WorkloadScale,
 ) -> Result<Vec<BenchMeasurement>, BenchError> {
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
-    for stream in [RETAINED_STREAM, DELETED_STREAM, FIXED_RATE_STREAM] {
-        cluster.create_stream(stream).await?;
-    }
-    let events = scale.scale_gib_to_bytes(GIB_PER_STREAM) / VALUE_BYTES as u64;
-    let fill_count = scale.scale_count(INTERLEAVED_WRITES_PER_STREAM);
-    for _ in 0..fill_count {
-        for stream in [RETAINED_STREAM, DELETED_STREAM] {
-            bench.fill_stream(&cluster, stream, (events / fill_count).max(1)).await?;
-        }
-    }
+    cluster.create_stream(FIXED_RATE_STREAM).await?;
+    Box::pin(fill_interleaved_streams(bench, &cluster, scale, [GIB_PER_STREAM; 2])).await?;
     bench.wait_until_idle(&cluster).await?;
     let load = PublishLoad { reader_count: 0, ..PublishLoad::at_fixed_rate(PUBLISHED_EVENTS_PER_SEC) };
     let baseline_acks = bench.send_load(&cluster, FIXED_RATE_STREAM, load, bench.timings).await?;
 
     let meridian_cluster = cluster.as_meridian()?;
-    meridian_cluster.regions()[0].client.admin().delete_stream(DELETED_STREAM).await?;
-    let started = Instant::now();
-    while meridian_cluster.first_node().fetch_metric(COMPACTED_FILES_METRIC).await? < 1.0 {
-        if started.elapsed() > DEFAULT_STEP_TIMEOUT {
-            return Err(BenchError::other("a deleted stream's files are not settled"));
-        }
-        sleep(scale.scaled_duration(1.0) / 10).await;
-    }
+    Box::pin(start_reclaiming(meridian_cluster, scale)).await?;
     let settled_files_before = meridian_cluster.first_node().fetch_metric(COMPACTED_FILES_METRIC).await?;
     let acks_while_settling = bench.send_load(&cluster, FIXED_RATE_STREAM, load, bench.timings).await?;
     let meridian_cluster = cluster.as_meridian()?;

@@ -1,8 +1,9 @@
-//! Benchmarks retention, scrubbing and backups. Depending on the benchmark, the baseline is the raw disk, the same node
-//! without the feature, or JetStream.
+//! Benchmarks retention, scrubbing, backups and background work. Depending on the benchmark, the baseline is the raw
+//! disk, the same node without the feature, or JetStream.
 //!
 //! The benchmarks count only events that were stored, and stop every cluster that they start.
 
+mod background;
 mod backup;
 mod compaction;
 mod idle;
@@ -20,7 +21,8 @@ use crate::plan::{JetStreamSyncMode, SecurityMode, SystemUnderTest, Topology};
 use crate::site::RegionSite;
 
 const MIRROR_BENCHMARK_NAME: &str = "mirror";
-const BENCHMARK_NAMES: [&str; 6] = ["turnover", "settling", MIRROR_BENCHMARK_NAME, "idle", "scrub", "backup"];
+const BENCHMARK_NAMES: [&str; 7] =
+    ["turnover", "settling", MIRROR_BENCHMARK_NAME, "idle", "scrub", "backup", "background"];
 /// The metric that counts recycled volume files, including those that are still waiting to be reused.
 const REUSED_FILES_METRIC: &str = "meridian_volume_reused_files_total";
 /// Smallest `storage.file_bytes` that a node accepts.
@@ -54,6 +56,7 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
             MIRROR_BENCHMARK_NAME => Box::pin(mirror::measure(&bench, scale)).await?,
             "scrub" => Box::pin(scrub::measure(&bench, scale)).await?,
             "backup" => Box::pin(backup::measure(&bench, scale)).await?,
+            "background" => Box::pin(background::measure(&bench, scale)).await?,
             _ => Box::pin(idle::measure(&bench, scale)).await?,
         };
         figures.add(new_figures);

@@ -15,7 +15,7 @@ const STORED_GIB: f64 = 0.25;
 const PUBLISHED_EVENTS_PER_SEC: u64 = 2_000;
 /// Whether each turn scrubs. In this order, a steady drift of the disk's speed affects both sides equally.
 const TURNS: [bool; 8] = [false, true, true, false, true, false, false, true];
-const SCRUBBED_BYTES_METRIC: &str = "meridian_scrubbed_bytes_total";
+pub const SCRUBBED_BYTES_METRIC: &str = "meridian_scrubbed_bytes_total";
 
 pub async fn measure(
     bench: &BenchRunner<'_>,

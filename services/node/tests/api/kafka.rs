@@ -59,6 +59,77 @@ async fn acks_all_fails_while_min_regions_is_not_met() {
     assert_eq!(client.produce("a", batch(), LONG_TIMEOUT_MS).await, Ok(3));
 }
 
+/// Starts the regions `us` and `eu`, with a stream that fails a publish unless both store it in time.
+async fn start_regions_with_failing_stream() -> (TestNode, TestNode) {
+    let mut nodes = TestNode::start_regions(&["us", "eu"], add_kafka_listener).await;
+    let (eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap());
+    let labels = [("meridian.on-regions-timeout".to_owned(), "fail".to_owned())].into();
+    create_test_stream(&us, v1::StreamSettings { min_regions: 2, labels, ..Default::default() }).await;
+    (us, eu)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_timeout_can_fail_any_acks_and_the_retry_is_stored_once() {
+    simulate!();
+    let (us, mut eu) = Box::pin(start_regions_with_failing_stream()).await;
+    let mut client = KafkaClient::connect(&us).await;
+    let producer = client.call(4, InitProducerIdRequest::default().with_transactional_id(None)).await;
+    assert_eq!(producer.error_code, 0);
+    let batch =
+        |sequence| batch_of(&["x"], Some((producer.producer_id.0, producer.producer_epoch, sequence)));
+    assert_eq!(client.produce("a", batch(0), LONG_TIMEOUT_MS).await, Ok(0));
+
+    stop_node(&mut eu).await;
+    assert_eq!(client.produce("a", batch(1), 3000).await, Err(ResponseError::RequestTimedOut));
+    assert_eq!(client.produce("a", batch(1), 1000).await, Err(ResponseError::NotEnoughReplicas));
+    client.send_produce("a", batch(1), 1, 3000).await;
+    assert_eq!(client.receive_produce_response().await, Err(ResponseError::RequestTimedOut), "acks=1");
+
+    eu.restart().await;
+    assert_eq!(client.produce("a", batch(1), LONG_TIMEOUT_MS).await, Ok(1));
+    assert_eq!(us.end_offset("a", 0).await, 2, "no retry is stored");
+    wait_for_offset_range(&eu, "a", 0, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transaction_commits_a_batch_once_after_a_regions_timeout() {
+    simulate!();
+    let (us, mut eu) = Box::pin(start_regions_with_failing_stream()).await;
+    let mut client = KafkaClient::connect(&us).await;
+    let id = TransactionalId(StrBytes::from_static_str("sink"));
+    let init_request = InitProducerIdRequest::default()
+        .with_transactional_id(Some(id.clone()))
+        .with_transaction_timeout_ms(300_000);
+    let producer = client.call(4, init_request).await;
+    assert_eq!(producer.error_code, 0);
+    let (producer, epoch) = (producer.producer_id, producer.producer_epoch);
+    let partitions =
+        AddPartitionsToTxnTopic::default().with_name(to_topic_name("a")).with_partitions(vec![0]);
+    let add_partitions_request = AddPartitionsToTxnRequest::default()
+        .with_v3_and_below_transactional_id(id.clone())
+        .with_v3_and_below_producer_id(producer)
+        .with_v3_and_below_producer_epoch(epoch)
+        .with_v3_and_below_topics(vec![partitions]);
+    client.call(3, add_partitions_request).await;
+    let batch = |sequence| set_transactional_flag(batch_of(&["x"], Some((producer.0, epoch, sequence))));
+    assert_eq!(client.produce("a", batch(0), LONG_TIMEOUT_MS).await, Ok(0));
+
+    stop_node(&mut eu).await;
+    assert_eq!(client.produce("a", batch(1), 3000).await, Err(ResponseError::RequestTimedOut));
+
+    eu.restart().await;
+    assert_eq!(client.produce("a", batch(1), LONG_TIMEOUT_MS).await, Ok(1));
+    let commit = EndTxnRequest::default()
+        .with_transactional_id(id)
+        .with_producer_id(producer)
+        .with_producer_epoch(epoch)
+        .with_committed(true);
+    wait_until("the commit is confirmed", async || client.call(3, commit.clone()).await.error_code == 0)
+        .await;
+    // The two events, and the commit marker.
+    wait_for_offset_range(&eu, "a", 0, 3).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn throttled_producer_waits_and_keeps_order() {
     simulate!();

@@ -165,6 +165,7 @@ pub async fn run(args: Args) -> CommandOutcome {
             "not_redrivable": summary.groups.orphaned_dead_letters_by_queue, "invoiced_through": summary.last_invoiced_months,
             "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
             "offsets_not_kept": findings_json(&renumbered_streams), "retention_commands": retention_commands,
+            "missing_jobs": summary.groups.missing_jobs_by_queue,
         }))?;
     } else {
         output::print_line(format_args!(
@@ -302,6 +303,13 @@ fn print_incomplete_restore_warnings(
         eprintln!(
             "{queue}: {dead_letters_text} cannot be redriven, because the original events are not in the \
              backup. To retry them, read them from the dead-letter stream and publish them again"
+        );
+    }
+    for (queue, jobs) in &groups.missing_jobs_by_queue {
+        let jobs_text = human::format_count_with_noun(*jobs, "unfinished job");
+        eprintln!(
+            "{queue}: the backup lacks up to {jobs_text}, which log compaction or retention had removed. If \
+             they are still needed, publish them again"
         );
     }
     rejection_messages

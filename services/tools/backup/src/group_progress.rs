@@ -10,6 +10,7 @@ use meridian_sdk::v1;
 use meridian_types::{Cursor, Lane, Offset, Partition, StreamId};
 
 use crate::dead_letters::{ExactStream, SavedPosition};
+use crate::manifest::StreamEntry;
 use crate::pack::LaneKey;
 
 /// The number of offsets after its oldest unfinished event that a queue can mark as completed.
@@ -98,6 +99,33 @@ fn group_by_lane(ranges: &[v1::OffsetRange]) -> BTreeMap<LaneKey, OffsetRanges> 
 
 fn lane_ranges(lanes: &BTreeMap<LaneKey, OffsetRanges>, lane: LaneKey) -> &[Range<u64>] {
     lanes.get(&lane).map_or(&[], Vec::as_slice)
+}
+
+/// Counts the offsets that a queue has not finished, and for which the backup has no event. The count is an upper bound
+/// on the missing jobs, because a backup does not tell compacted events from transaction markers and aborted events.
+pub(crate) struct MissingJobCounter {
+    handled_ranges: BTreeMap<LaneKey, OffsetRanges>,
+    pub count: u64,
+}
+
+impl MissingJobCounter {
+    /// Every unfinished offset counts as missing until [`Self::add_batch`] covers it.
+    pub fn new(state: &v1::GroupState, entry: &StreamEntry) -> Self {
+        let empty = Self { handled_ranges: group_by_lane(&state.handled), count: 0 };
+        let lanes = entry.lanes.iter().map(|saved| saved.lane);
+        let count = lanes.map(|lane| empty.unfinished_count(lane, 0..entry.cut_end(lane).0)).sum();
+        Self { count, ..empty }
+    }
+
+    pub fn add_batch(&mut self, lane: LaneKey, offsets: Range<u64>) {
+        self.count = self.count.saturating_sub(self.unfinished_count(lane, offsets));
+    }
+
+    fn unfinished_count(&self, lane: LaneKey, offsets: Range<u64>) -> u64 {
+        let total = offsets.end - offsets.start;
+        let handled = clip_ranges(lane_ranges(&self.handled_ranges, lane), offsets);
+        total - handled.map(|range| range.end - range.start).sum::<u64>()
+    }
 }
 
 /// Translates one group's progress in a backup to the restored stream. Restored events are numbered from 0 in each
@@ -256,7 +284,7 @@ mod tests {
 
     use super::*;
     use crate::exact_restore::ExactRestore;
-    use crate::manifest::{LaneEntry, StreamEntry};
+    use crate::manifest::LaneEntry;
     use crate::pack::LanePosition;
 
     fn lane(region: u16) -> LaneKey {
@@ -296,6 +324,26 @@ mod tests {
         assert_eq!(Vec::from_iter(progress.jobs_without_events.keys()), [&(lane(1), 7)]);
         assert_eq!((progress.jobs.len(), progress.orphaned_dead_letter_count), (1, 2));
         assert_eq!((progress.handled, progress.notes), (vec![range(new, 20, 30)], vec![note(new)]));
+    }
+
+    #[test]
+    fn only_unfinished_offsets_without_events_are_missing_jobs() {
+        let end_position = LanePosition { next_offset: Offset(30), event_count: 13 };
+        let lanes = vec![LaneEntry { lane: lane(1), end_position, first_offset: Some(Offset::ZERO) }];
+        let entry = StreamEntry { partitions: 1, lanes, ..Default::default() };
+        let missing_count = |handled: &[(u64, u64)]| {
+            let saved_lane = Some(lane(1).to_lane(StreamId(7)).into());
+            let handled =
+                handled.iter().map(|&(first, next)| v1::OffsetRange { lane: saved_lane, first, next });
+            let state = v1::GroupState { handled: handled.collect(), ..Default::default() };
+            let mut counter = MissingJobCounter::new(&state, &entry);
+            counter.add_batch(lane(1), 5..10);
+            counter.add_batch(lane(1), 20..28);
+            counter.count
+        };
+        assert_eq!(missing_count(&[]), 17);
+        assert_eq!(missing_count(&[(0, 7), (12, 15)]), 9);
+        assert_eq!(missing_count(&[(0, 99)]), 0);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use crate::BackupError;
 use crate::archive::Archive;
 use crate::dead_letters::{ExactStream, find_dead_letters, restore_jobs_from_letters};
 use crate::group_mark::{mark_of, read_mark, write_mark};
-use crate::group_progress::{GroupProgressTranslator, RestoredProgress};
+use crate::group_progress::{GroupProgressTranslator, MissingJobCounter, RestoredProgress};
 use crate::manifest::{GroupEntry, StreamEntry};
 use crate::merge::MergedBatches;
 use crate::schema_id_shift::SchemaIdShift;
@@ -72,6 +72,8 @@ pub struct RestoredGroups {
     /// The queues with dead letters that cannot be redriven because the backup lacks their events, with the number of
     /// such dead letters.
     pub orphaned_dead_letters_by_queue: BTreeMap<String, usize>,
+    /// The queues of compacted streams with unfinished jobs that the backup may lack, with the most that it can lack.
+    pub missing_jobs_by_queue: BTreeMap<String, u64>,
     /// A message for each group that was not fully restored, with the reason.
     pub failure_messages: Vec<String>,
 }
@@ -164,10 +166,11 @@ impl GroupRestore<'_> {
             Some(stream) => Box::pin(self.exact_progress(*stream)).await?,
             None => Box::pin(self.merged_progress(stream_end)).await?,
         };
+        let missing_job_counts = Box::pin(self.count_missing_jobs()).await?;
         let mut unavailable_regions: BTreeMap<&str, String> = BTreeMap::new();
         let admin = self.client.admin();
         let interrupted = Box::pin(read_mark(&admin, self.stream_name)).await?;
-        for (group, progress) in groups.iter().zip(&progress) {
+        for (index, (group, progress)) in groups.iter().zip(&progress).enumerate() {
             let mut step = *self;
             if interrupted.as_ref().is_some_and(|mark| mark.ends_with(&mark_of(group))) {
                 step.existing_group_policy = ExistingGroupPolicy::Overwrite;
@@ -190,6 +193,9 @@ impl GroupRestore<'_> {
                 Ok(None) => {}
                 Ok(Some((redelivered_count, orphaned_dead_letter_count))) => {
                     outcome.restored_count += 1;
+                    if let Some(&count) = missing_job_counts.get(&index).filter(|count| **count > 0) {
+                        outcome.missing_jobs_by_queue.insert(group_description.clone(), count);
+                    }
                     outcome.orphaned_dead_letters_by_queue.extend(
                         (orphaned_dead_letter_count > 0)
                             .then(|| (group_description.clone(), orphaned_dead_letter_count)),
@@ -213,6 +219,26 @@ impl GroupRestore<'_> {
             }
         }
         Ok(Box::pin(write_mark(&admin, self.stream_name, None)).await?)
+    }
+
+    /// Returns how many jobs log compaction may have removed from each queue, by the queue's index among the groups. The
+    /// restored queue cannot count them, because the new stream has no compaction history.
+    async fn count_missing_jobs(&self) -> Result<BTreeMap<usize, u64>, BackupError> {
+        let (entry, mut counters) = (self.stream_entry, BTreeMap::new());
+        for (index, group) in entry.groups.iter().enumerate() {
+            if entry.is_compacting && group.settings().queue.is_some() {
+                counters.insert(index, MissingJobCounter::new(&group.state, entry));
+            }
+        }
+        if counters.values().any(|counter| counter.count > 0) {
+            let mut batches = MergedBatches::new(self.archive, entry);
+            while let Some(batch) = batches.next().await? {
+                for counter in counters.values_mut() {
+                    counter.add_batch(batch.lane, batch.base_offset.0..batch.end_offset().0);
+                }
+            }
+        }
+        Ok(counters.into_iter().map(|(index, counter)| (index, counter.count)).collect())
     }
 
     async fn exact_progress(&self, stream: ExactStream<'_>) -> Result<Vec<RestoredProgress>, BackupError> {

@@ -96,6 +96,31 @@ fn key_stays_deleted_if_its_tombstone_is_purged_between_backups() {
 }
 
 #[test]
+fn reports_jobs_that_were_compacted_before_their_queue_read_them() {
+    let (user, _dev) = start_dev_cluster();
+    let run = |command: &str| user.run_ok(&format!("{command} {US_TARGET_ARGS}"));
+    run("stream create orders --partitions 1 --cleanup-policy compact --max-compaction-lag 1s");
+    run("queue create orders jobs --from=start");
+    publish_keys(&user, 0..10, "1", US_TARGET_ARGS);
+    publish_keys(&user, 0..3, "2", US_TARGET_ARGS);
+    let deadline = std::time::Instant::now() + std::time::Duration::from_secs(90);
+    while run("consume orders --json --until-latest").lines().count() != 10 {
+        assert!(std::time::Instant::now() < deadline, "the superseded events were not removed");
+        std::thread::sleep(std::time::Duration::from_millis(500));
+    }
+    run("backup create backups");
+    for (name, flag) in [("exact", "--keep-offsets"), ("merged", "--merge")] {
+        let summary =
+            parse_json(&run(&format!("backup restore backups --stream orders --as {name} {flag} --json")));
+        assert_eq!(
+            summary["missing_jobs"][format!("group jobs of default/{name} in region us")],
+            3,
+            "{summary}"
+        );
+    }
+}
+
+#[test]
 fn keeps_lanes_and_offsets_and_continues_after_a_damaged_file() {
     let (user, _dev) = start_dev_cluster();
     let read_sorted = |stream: &str| {

@@ -175,7 +175,7 @@ END
     MERIDIAN_AGENT_RUST=$CARGO_TARGET_DIR/debug/examples/$name test_conformance rust
 }
 
-grep -q "^$release $component " "$here/scenarios.txt" || fail "usage: test.sh RELEASE COMPONENT, with a pair from $here/scenarios.txt"
+grep -qxF "$release $component" "$here/scenarios.txt" || fail "usage: test.sh RELEASE COMPONENT, with a pair from $here/scenarios.txt"
 commit=${commits[$release]}
 git -C "$root" cat-file -e "$commit" 2>/dev/null || skip "this clone lacks commit ${commit:0:8}; run git fetch --unshallow"
 

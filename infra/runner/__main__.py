@@ -21,7 +21,7 @@ from .changes import Crate, affected_crates, crate_of, crates_from_metadata, has
 from .execute import INTERRUPTED, run_step, run_steps
 from .history import History, Record
 from .results import Outcome, Result, succeeded, summary
-from .scenarios import GATE, ON_DEMAND, ROTATION, SCENARIOS, select, suites_of
+from .scenarios import GATE, MAY_SKIP_IN_CI, ROTATION, SCENARIOS, select, suites_of
 from .steps import BUILT_SEPARATELY, Step, with_needs
 
 BUILD = Path(os.environ["MERIDIAN_BUILD"])
@@ -81,7 +81,6 @@ def progress_folder() -> Path:
     """Creates the folder where long runs on these sources record what has passed."""
     folder = BUILD / "test-full" / source_digest()
     folder.mkdir(parents=True, exist_ok=True)
-    os.environ["PROGRESS_FOLDER"] = str(folder)
     return folder
 
 
@@ -89,10 +88,14 @@ def is_commit(name: str) -> bool:
     return subprocess.call(["git", "cat-file", "-e", f"{name}^{{commit}}"], stderr=subprocess.DEVNULL) == 0
 
 
+def allows_skips(step: str) -> bool:
+    return ALLOW_SKIPS or step in MAY_SKIP_IN_CI
+
+
 def run_logged(step: Step) -> Result:
     commit = output_of("git", "rev-parse", "HEAD").decode().strip()
     result = run_step(step, LOGS)
-    HISTORY.update(step.name, lambda record: record.after(result, commit, time.time(), ALLOW_SKIPS))
+    HISTORY.update(step.name, lambda record: record.after(result, commit, time.time(), allows_skips(step.name)))
     return result
 
 
@@ -120,9 +123,9 @@ def report(results: Sequence[Result], omitted: Sequence[str], started: float) ->
         print("Interrupted")
     elif failed := [str(LOGS / f"{result.step}.log") for result in results if result.outcome is Outcome.FAILED]:
         print(f"FAILED: see {', '.join(failed)}")
-    elif not ALLOW_SKIPS and any(result.skips for result in results):
-        print("FAILED: nothing may be skipped in CI")
-    return succeeded(results, ALLOW_SKIPS) and not INTERRUPTED.is_set()
+    elif skipped := [result.step for result in results if result.skips and not allows_skips(result.step)]:
+        print(f"FAILED: {', '.join(skipped)} may skip nothing in CI")
+    return all(succeeded([result], allows_skips(result.step)) for result in results) and not INTERRUPTED.is_set()
 
 
 def run(plan: Sequence[Step], omitted: Sequence[str], run_one: Callable[[Step], Result] = run_logged) -> bool:
@@ -154,12 +157,11 @@ def check(base: str | None) -> bool:
 def run_suites(names: Sequence[str]) -> bool:
     if names == ["list"]:
         records = HISTORY.read()
-        for title, scenarios in (("Part of make test", GATE), ("In the rotation", ROTATION), ("On demand", ON_DEMAND)):
+        for title, scenarios in (("Part of make test", GATE), ("In the rotation", ROTATION)):
             print(title, *(f"  {step.name}: {records[step.name].describe()}" for step in scenarios), sep="\n")
         return True
     if unknown := [name for name in names if not select(name)]:
         sys.exit(f'unknown suite or scenario "{unknown[0]}": `make test-full SUITE=list` lists them')
-    progress_folder()
     return run(with_needs(step for name in names for step in select(name)), ["everything else: make test-full"])
 
 
@@ -178,18 +180,20 @@ def rotate(minutes: int) -> bool:
         affected = {
             step.name for step in ROTATION if matches(changed_since_pass(records[step.name].passed_commit), step.covers)
         }
-        queue = rotation.by_priority(ROTATION, records, affected, output_of("git", "rev-parse", "HEAD"))
+        scenarios = [rotation.with_timeout(scenario, BUDGETS[scenario.name]) for scenario in ROTATION]
+        queue = rotation.by_priority(scenarios, records, affected, output_of("git", "rev-parse", "HEAD"))
+        seconds = {step.name: rotation.expected_seconds(BUDGETS[step.name], records[step.name]) for step in ROTATION}
 
         def fits(scenario: Step) -> bool:
-            expected = rotation.expected_seconds(BUDGETS[scenario.name], records[scenario.name])
-            return not INTERRUPTED.is_set() and time.monotonic() + expected <= started + minutes * 60
+            return not INTERRUPTED.is_set() and time.monotonic() + seconds[scenario.name] <= started + minutes * 60
 
         results, deferred = rotation.run_those_that_fit(queue, fits, run_logged)
         for name in deferred:
             HISTORY.update(name, Record.deferred)
         # A known failure must not pass for lack of time.
         results += [Result(name, Outcome.NOT_RUN) for name in deferred if records[name].failed]
-        return report(results, [f"{name}: did not fit; {records[name].describe()}" for name in deferred], started)
+        omitted = [f"{name}: no time for its {seconds[name]:.0f} s; {records[name].describe()}" for name in deferred]
+        return report(results, omitted, started)
 
 
 def test_full() -> bool:

@@ -1,4 +1,4 @@
-"""The time budget of each step that CI runs."""
+"""The time budget of each step."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -13,6 +13,10 @@ class Budget:
     cpu: int
     elapsed: int = 0
     """Zero for builds and linters, whose elapsed time depends on caches and on the steps that run beside them."""
+
+
+def parts(suite: str, count: int, budget: Budget) -> dict[str, Budget]:
+    return {f"{suite}:{index + 1}": budget for index in range(count)}
 
 
 # For two 2 GHz Xeon cores. The budgets of builds and linters cover their first run after `make build`.
@@ -111,6 +115,74 @@ BUDGETS = {
     "released:0.3.0:terraform-configurations": Budget(cpu=410, elapsed=490),
     "released:0.3.0:terraform-modules": Budget(cpu=20, elapsed=20),
     "released:0.3.0:typescript": Budget(cpu=60, elapsed=125),
+    # Estimates, not measurements. They include the builds that a scenario needs on a new machine.
+    "chaos:long:repair": Budget(cpu=500, elapsed=480),
+    "chaos:long:load": Budget(cpu=700, elapsed=600),
+    "chaos:long:other": Budget(cpu=500, elapsed=480),
+    "chaos:failover": Budget(cpu=700, elapsed=600),
+    "chaos:busy": Budget(cpu=600, elapsed=600),
+    "chaos:upgrade": Budget(cpu=2400, elapsed=1800),
+    **parts("faults", 8, Budget(cpu=400, elapsed=540)),
+    "sim:mutants": Budget(cpu=1000, elapsed=600),
+    "sim:search:cores": Budget(cpu=1700, elapsed=900),
+    "sim:search:nodes": Budget(cpu=1000, elapsed=600),
+    "sim:core-mutants": Budget(cpu=1700, elapsed=900),
+    **parts("sim:node-mutants", 10, Budget(cpu=700, elapsed=600)),
+    "model:ordered-3": Budget(cpu=400, elapsed=240),
+    "model:long:ordered-1": Budget(cpu=580, elapsed=500),
+    "model:long:regional-3": Budget(cpu=800, elapsed=600),
+    "model:long:home-1": Budget(cpu=350, elapsed=300),
+    "model:long:regional-1": Budget(cpu=580, elapsed=460),
+    "model:long:home-3": Budget(cpu=800, elapsed=600),
+    "model:long:ordered-3": Budget(cpu=1400, elapsed=720),
+    **parts("tiering:capacity", 2, Budget(cpu=700, elapsed=600)),
+    **parts("tiering:combinations", 4, Budget(cpu=400, elapsed=480)),
+    **parts("tiering:faults", 3, Budget(cpu=400, elapsed=480)),
+    **parts("tiering:healing", 2, Budget(cpu=400, elapsed=480)),
+    **parts("tiering:lifecycle", 3, Budget(cpu=400, elapsed=480)),
+    **parts("tiering:ordered", 1, Budget(cpu=400, elapsed=480)),
+    **parts("tiering:recovery", 2, Budget(cpu=400, elapsed=480)),
+    "kafka-clients:changelog": Budget(cpu=300, elapsed=360),
+    "kafka-clients:zones": Budget(cpu=150, elapsed=240),
+    "kafka-clients:moves": Budget(cpu=450, elapsed=600),
+    "kafka-clients:isolation": Budget(cpu=200, elapsed=360),
+    "kafka-clients:connect": Budget(cpu=250, elapsed=300),
+    **parts("browser:other", 3, Budget(cpu=350, elapsed=480)),
+    **parts("conformance:faults", 2, Budget(cpu=350, elapsed=480)),
+    "sdk-packages:python": Budget(cpu=60, elapsed=90),
+    "sdk-packages:typescript": Budget(cpu=60, elapsed=90),
+    "sdk-packages:java": Budget(cpu=200, elapsed=240),
+    "install:rust": Budget(cpu=700, elapsed=420),
+    "install:go": Budget(cpu=90, elapsed=90),
+    "install:java": Budget(cpu=150, elapsed=180),
+    "install:typescript": Budget(cpu=180, elapsed=180),
+    "install:server": Budget(cpu=6600, elapsed=3900),
+    "client-benches": Budget(cpu=250, elapsed=300),
+    "benches": Budget(cpu=1400, elapsed=900),
+    "region": Budget(cpu=300, elapsed=600),
+    "openstack": Budget(cpu=1000, elapsed=720),
+    "cloud:aws": Budget(cpu=8400, elapsed=5400),
+    "package:secured": Budget(cpu=200, elapsed=430),
+    "kubernetes:outage": Budget(cpu=150, elapsed=900),
+    **parts("kubernetes:other", 8, Budget(cpu=200, elapsed=660)),
+    "release": Budget(cpu=6300, elapsed=4200),
+    "released:0.2.0:rust": Budget(cpu=350, elapsed=300),
+    "released:0.2.0:kafka-go": Budget(cpu=95, elapsed=150),
+    "released:0.2.0:kafka-python": Budget(cpu=200, elapsed=300),
+    "released:0.2.0:kafka-tools": Budget(cpu=160, elapsed=180),
+    "released:0.2.0:kafka-connect": Budget(cpu=250, elapsed=300),
+    "released:0.2.0:terraform-provider": Budget(cpu=410, elapsed=490),
+    "released:0.3.0:rust": Budget(cpu=350, elapsed=300),
+    "released:0.3.0:kafka-go": Budget(cpu=95, elapsed=150),
+    "released:0.3.0:kafka-python": Budget(cpu=200, elapsed=300),
+    "released:0.3.0:kafka-tools": Budget(cpu=160, elapsed=180),
+    "released:0.3.0:kafka-connect": Budget(cpu=250, elapsed=300),
+    "released:0.3.0:terraform-provider": Budget(cpu=410, elapsed=490),
+    "released:0.2.0:rust-source": Budget(cpu=250, elapsed=240),
+    "released:0.3.0:kafka-node": Budget(cpu=100, elapsed=150),
+    "released:0.3.0:kafka-flink": Budget(cpu=95, elapsed=120),
+    "released:0.3.0:kafka-failover": Budget(cpu=450, elapsed=600),
+    "released:0.3.0:kafka-oauth": Budget(cpu=30, elapsed=60),
 }
 
 

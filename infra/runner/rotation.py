@@ -13,8 +13,8 @@ from .steps import Step, with_needs
 SEED = 24
 # A scenario that has waited for this many rotations ranks with the affected ones, which could otherwise fill every run.
 MAX_DEFERRALS = 3
-# A scenario that hangs fails with a log and a summary, before CI reaches its own limit.
-TIMEOUT_SECONDS = 20 * 60
+# A scenario fails once it exceeds its budget by this much, so a hang ends with a summary by minute 85 of CI's 90.
+MAX_OVERRUN_SECONDS = 20 * 60
 
 
 def by_priority(
@@ -34,7 +34,11 @@ def by_priority(
 
 def expected_seconds(budget: Budget, record: Record) -> float:
     # The limit keeps one slow run, such as on a suspended machine, from excluding a scenario for good.
-    return min(max(budget.elapsed, record.seconds), TIMEOUT_SECONDS)
+    return max(budget.elapsed, min(record.seconds, MAX_OVERRUN_SECONDS))
+
+
+def with_timeout(scenario: Step, budget: Budget) -> Step:
+    return replace(scenario, timeout_seconds=budget.elapsed + MAX_OVERRUN_SECONDS)
 
 
 def run_those_that_fit(
@@ -54,7 +58,7 @@ def run_those_that_fit(
         # The builds may have used up the time.
         if fits(scenario):
             seed = f"export MERIDIAN_SEED={SEED}\n" if scenario.random_seed else ""
-            run_once([replace(scenario, command=seed + scenario.command, timeout_seconds=TIMEOUT_SECONDS)])
+            run_once([replace(scenario, command=seed + scenario.command)])
         else:
             deferred.append(scenario.name)
     return list(results.values()), deferred

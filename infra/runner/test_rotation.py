@@ -1,3 +1,4 @@
+import re
 import tempfile
 import unittest
 from collections import defaultdict
@@ -7,7 +8,7 @@ from . import plans, rotation
 from .budgets import BUDGETS, Budget, over_budget
 from .history import History, Record
 from .results import Outcome, Result
-from .scenarios import GATE, ROTATION
+from .scenarios import MAY_SKIP_IN_CI, ROTATION, SCENARIOS
 from .steps import Step, with_needs
 
 
@@ -70,7 +71,17 @@ class DeadlineTest(unittest.TestCase):
 
     def test_a_slower_machine_expects_its_own_time(self):
         expected = [rotation.expected_seconds(Budget(1, 60), Record(seconds=last)) for last in (0, 90, 1e6)]
-        self.assertEqual(expected, [60, 90, rotation.TIMEOUT_SECONDS])
+        self.assertEqual(expected, [60, 90, rotation.MAX_OVERRUN_SECONDS])
+
+    def test_a_long_scenario_needs_its_whole_budget_and_gets_a_later_timeout(self):
+        self.assertEqual(rotation.expected_seconds(Budget(1, 4000), Record(seconds=90)), 4000)
+        queue = [rotation.with_timeout(Step("a", ""), Budget(1, 4000))]
+        ran, _, _ = self.rotate(queue, defaultdict(int), available=1)
+        self.assertEqual([step.timeout_seconds for step in ran], [4000 + rotation.MAX_OVERRUN_SECONDS])
+
+    def test_every_scenario_that_reads_the_seed_gets_the_fixed_one(self):
+        readers = [step for step in ROTATION if re.search("MERIDIAN_SEED|RANDOM", step.command)]
+        self.assertEqual({step.random_seed for step in readers}, {True})
 
 
 class HistoryTest(unittest.TestCase):
@@ -103,10 +114,14 @@ class BudgetsTest(unittest.TestCase):
 
     def test_every_step_of_ci_has_a_budget(self):
         self.assertCountEqual(BUDGETS, [step.name for step in with_needs([*plans.test_plan(["sdk"]), *ROTATION])])
-        for scenario in [*GATE, *ROTATION]:
-            self.assertTrue(
-                0 < BUDGETS[scenario.name].elapsed <= 12 * 60, f"{scenario.name} must take 12 minutes at most"
-            )
+        self.assertEqual([step.name for step in SCENARIOS if not BUDGETS[step.name].elapsed], [])
+
+    def test_contributing_lists_the_scenarios_that_take_over_12_minutes_or_may_skip(self):
+        section = Path("CONTRIBUTING.md").read_text().split("### The rotation")[1].split("\n#")[0]
+        first_column = "".join(re.findall(r"^\|[^|]*", section, re.MULTILINE))
+        long_scenarios = {step.name for step in SCENARIOS if BUDGETS[step.name].elapsed > 12 * 60}
+        self.assertCountEqual(re.findall(r"`(.*?)`", first_column), long_scenarios | MAY_SKIP_IN_CI)
+        self.assertLessEqual(MAY_SKIP_IN_CI, {step.name for step in ROTATION})
 
     def test_the_budgets_of_make_test_fit_into_20_minutes(self):
         seconds = sum(BUDGETS[step.name].elapsed for step in plans.test_plan(["sdk"]))

@@ -108,6 +108,19 @@ class PlansTest(unittest.TestCase):
             self.assertEqual(list(parts.values())[-1], ["."])
             self.assertLessEqual({f"{suite}:{part}" for part in parts}, set(names(scenarios.SCENARIOS)))
 
+    def test_every_test_of_a_split_suite_is_in_one_part(self):
+        tiering = scenarios.find_in_files(r"def (test_\w+)", "chaos/tiering/test_*.py")
+        for suite, tests in (
+            ("browser", scenarios.BROWSER_TESTS),
+            ("conformance:faults", scenarios.CONFORMANCE_FAULTS),
+            ("faults", scenarios.FAULTS),
+            ("kubernetes", scenarios.KUBERNETES_TESTS),
+            ("sim:node-mutants", scenarios.NODE_MUTANTS),
+            ("tiering", tiering),
+        ):
+            arguments = [word for step in scenarios.select(suite) for word in step.command.split()]
+            self.assertCountEqual([word for word in arguments if word in tests], tests, suite)
+
     def test_the_model_scenarios_match_the_layouts_of_the_test(self):
         layouts = re.findall(r'\{(\w+)Stream, "[a-z,]+", (\d+)\}', Path("chaos/model/model_test.go").read_text())
         self.assertEqual(["-".join(layout) for layout in layouts], scenarios.MODEL_LAYOUTS)

@@ -371,8 +371,6 @@ pub struct PerformanceTarget {
     pub baseline_case: Option<&'static str>,
     /// The limit that the measurement must meet, or `None` if it is only reported.
     pub bound: Option<TargetBound>,
-    /// Whether meeting this target also satisfies the preceding one, and vice versa.
-    pub is_alternative_to_previous: bool,
 }
 
 /// A quantity that the report shows, or that a target compares.

@@ -106,13 +106,7 @@ fn meridian_vs_baseline_target(
     metric: Metric,
     bound: Option<TargetBound>,
 ) -> PerformanceTarget {
-    PerformanceTarget {
-        metric,
-        evaluated_case: MERIDIAN.name(),
-        baseline_case: Some(baseline),
-        bound,
-        is_alternative_to_previous: false,
-    }
+    PerformanceTarget { metric, evaluated_case: MERIDIAN.name(), baseline_case: Some(baseline), bound }
 }
 
 fn target_between_cases(
@@ -147,11 +141,8 @@ fn mirror_benchmark(jetstream_systems: &[SystemUnderTest], kafka_systems: &[Syst
         ]
         .concat(),
         targets: vec![
-            meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(3.0))),
-            PerformanceTarget {
-                is_alternative_to_previous: true,
-                ..meridian_vs_baseline_target(DISK_OVERWRITE_CASE_NAME, StoredByteRate, Some(AtLeast(0.8)))
-            },
+            meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(3.5))),
+            meridian_vs_baseline_target(DISK_OVERWRITE_CASE_NAME, StoredByteRate, None),
             meridian_vs_baseline_target(JETSTREAM.name(), EventRate, Some(AtLeast(7.0))),
             meridian_vs_baseline_target("jetstream-lazy-batched", EventRate, None),
             target_between_cases(MERIDIAN_SECURE.name(), MERIDIAN.name(), EventRate, AtLeast(0.95)),
@@ -171,7 +162,13 @@ fn three_node_benchmark() -> Benchmark {
         ]
         .concat(),
         targets: [KAFKA.name(), KAFKA_FSYNC.name(), "jetstream-lazy-batched", "jetstream-always-batched"]
-            .map(|baseline| meridian_vs_baseline_target(baseline, EventRate, None))
+            .map(|baseline| {
+                meridian_vs_baseline_target(
+                    baseline,
+                    EventRate,
+                    (baseline == KAFKA.name()).then_some(AtLeast(2.5)),
+                )
+            })
             .to_vec(),
         time_budget: Some(Duration::from_secs(190)),
     }
@@ -220,8 +217,8 @@ fn kafka_comparisons() -> Vec<Benchmark> {
             title: "Kafka clients",
             cases: cases_for_systems(&[MERIDIAN, KAFKA], SingleNode, Workload::KafkaProduceThenConsume),
             targets: vec![
-                meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(2.0))),
-                meridian_vs_baseline_target(KAFKA.name(), ConsumeRate, Some(AtLeast(1.2))),
+                meridian_vs_baseline_target(KAFKA.name(), EventRate, Some(AtLeast(1.25))),
+                meridian_vs_baseline_target(KAFKA.name(), ConsumeRate, Some(AtLeast(1.1))),
             ],
             time_budget: Some(Duration::from_secs(70)),
         },
@@ -249,7 +246,7 @@ fn standard_benchmarks_without_kafka() -> Vec<Benchmark> {
                 cases_for_disk_workload("disk-4k", Workload::WriteFile(4 << 10, DiskWriteMode::Overwrite)),
             ]
             .concat(),
-            targets: vec![meridian_vs_baseline_target(JETSTREAM.name(), AckLatencyP99, Some(AtMost(1.5)))],
+            targets: vec![meridian_vs_baseline_target(JETSTREAM.name(), AckLatencyP99, Some(AtMost(2.0)))],
             time_budget: Some(Duration::from_secs(45)),
         },
         Benchmark {

@@ -58,8 +58,7 @@ impl<'a> Report<'a> {
             text += &format!("**{warning}**\n\n");
         }
         if let Some(table) = comparison_table(&self.benchmarks, records, true) {
-            text += "## Targets\n\nFigures are medians. Parentheses give the lowest and highest value of the trials. A line that starts with \
-                     \"or\" is\nanother way to meet the target above it.\n\n";
+            text += "## Targets\n\nFigures are medians. Parentheses give the lowest and highest value of the trials.\n\n";
             text += &table;
         }
         if let Some(table) = comparison_table(&self.benchmarks, records, false) {

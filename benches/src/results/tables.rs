@@ -30,45 +30,37 @@ pub fn comparison_table(rows: &[Benchmark], records: &[CaseRecord], with_bounds:
         let label = |name: &str| {
             row.cases.iter().find(|case| case.name == name).map(BenchmarkCase::label).unwrap_or_default()
         };
-        let targets: Vec<_> =
-            row.targets.iter().filter(|target| target.bound.is_some() == with_bounds).collect();
-        for alternatives in targets.chunk_by(|_, next| next.is_alternative_to_previous) {
-            let evaluations: Vec<_> = alternatives.iter().map(|target| trials.evaluate(target)).collect();
-            for (index, (target, evaluation)) in alternatives.iter().zip(&evaluations).enumerate() {
-                let subject = format!(
-                    "{}: {}",
-                    label(target.evaluated_case),
-                    format_optional(evaluation.evaluated_case_median)
-                );
-                let baseline =
-                    |case| format!("{}: {}", label(case), format_optional(evaluation.baseline_median));
-                let mut cells = vec![
-                    if index == 0 { format!("`{}`", row.name) } else { "or".to_owned() },
-                    metric_label(target.metric).to_owned(),
-                    subject.trim_start_matches("Meridian: ").to_owned(),
-                    target.baseline_case.map(baseline).unwrap_or_default(),
-                    format_with_range(evaluation.value_checked_against_bound, evaluation.ratio_range)
-                        + if evaluation.has_invalid_trial { INVALID_TRIAL_MARKER } else { "" },
-                    target.bound.map(|bound| bound.to_string()).unwrap_or_default(),
-                    if index == 0 { target_verdict_text(&evaluations) } else { "" }.to_owned(),
-                ];
-                cells.truncate(column_count);
-                table.add_row(cells);
-                is_empty = false;
-            }
+        for target in row.targets.iter().filter(|target| target.bound.is_some() == with_bounds) {
+            let evaluation = trials.evaluate(target);
+            let subject = format!(
+                "{}: {}",
+                label(target.evaluated_case),
+                format_optional(evaluation.evaluated_case_median)
+            );
+            let baseline = |case| format!("{}: {}", label(case), format_optional(evaluation.baseline_median));
+            let mut cells = vec![
+                format!("`{}`", row.name),
+                metric_label(target.metric).to_owned(),
+                subject.trim_start_matches("Meridian: ").to_owned(),
+                target.baseline_case.map(baseline).unwrap_or_default(),
+                format_with_range(evaluation.value_checked_against_bound, evaluation.ratio_range)
+                    + if evaluation.has_invalid_trial { INVALID_TRIAL_MARKER } else { "" },
+                target.bound.map(|bound| bound.to_string()).unwrap_or_default(),
+                verdict_text(&evaluation).to_owned(),
+            ];
+            cells.truncate(column_count);
+            table.add_row(cells);
+            is_empty = false;
         }
     }
     (!is_empty).then(|| table.finish())
 }
 
-/// Returns the verdict on a target, which is met if any of its alternatives is.
-fn target_verdict_text(alternatives: &[TargetEvaluation]) -> &'static str {
-    if alternatives.iter().any(|evaluation| evaluation.is_met == Some(true)) {
-        "met"
-    } else if alternatives.iter().any(|evaluation| evaluation.is_met.is_none()) {
-        "**no result**"
-    } else {
-        "**missed**"
+fn verdict_text(evaluation: &TargetEvaluation) -> &'static str {
+    match evaluation.is_met {
+        Some(true) => "met",
+        Some(false) => "**missed**",
+        None => "**no result**",
     }
 }
 

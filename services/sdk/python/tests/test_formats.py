@@ -7,7 +7,7 @@ import pickle
 import pytest
 from support import ROOT
 
-from meridian_sdk import Event, Lane, MeridianError, PublishError, _cursor, partition_for_key
+from meridian_sdk import Event, Lane, MeridianError, PublishError, _cursor, _records, partition_for_key
 from meridian_sdk._compression import CODECS
 from meridian_sdk._records import NO_PRODUCER, decode_batch, encode_batch, encode_record
 
@@ -74,6 +74,30 @@ def test_lengths_at_varint_boundaries():
     sizes = (0, 1, 63, 64, 65, 4085, 4095, 4096, 8191, 8192, 8193, 1 << 20)
     events = [Event(LANE, n, 1000 - size % 999, b"k" * size, b"v" * size) for n, size in enumerate(sizes)]
     assert decode_batch(encode(events, "none"), LANE, 0) == events
+
+
+def test_deltas_at_varint_boundaries():
+    deltas = (0, 0, 1, 1, 63, 64, 63, -1, -1, -64, -65, 0, 4095, 4096, 8191, 8192, 1 << 40)
+    # The records have lengths of one and two bytes, and offset deltas of up to three.
+    events = [
+        Event(LANE, n, 1000 + deltas[n % len(deltas)], None, (None, b"", bytes(99))[n % 3], (("h", b"v"),) * (n % 2))
+        for n in range(8300)
+    ]
+    assert decode_batch(encode(events, "none"), LANE, 0) == events
+
+
+@pytest.mark.parametrize("headers", [(), (("name", b"value"),)])
+def test_records_of_the_wrong_length_are_rejected_despite_a_valid_checksum(headers):
+    record = encode_record(0, 0, b"key", bytes(70), headers)
+    for damaged in (*(record[:end] for end in range(len(record))), record + b"\0"):
+        with pytest.raises(MeridianError, match="DAMAGED"):
+            decode_batch(encode_batch([damaged], 0, 0, "none", NO_PRODUCER), LANE, 0)
+
+
+def test_cache_of_key_hashes_is_bounded():
+    keys = [b"%d" % n for n in range(5000)] + [bytes(257)]
+    assert [_records.KEY_HASHES[key] for key in keys] == [_records._murmur2(key) for key in keys]
+    assert 0 < len(_records.KEY_HASHES) <= 4096 and keys[-1] not in _records.KEY_HASHES
 
 
 def test_corrupt_batches_are_rejected():

@@ -20,6 +20,7 @@ from meridian_sdk import (
     partition_for_key,
     proto,
 )
+from meridian_sdk._outbox import Outbox, Switch
 from meridian_sdk._sender import Sender
 
 
@@ -88,6 +89,36 @@ def test_failing_callback_does_not_affect_others(client, caplog):
     delivery.add_done_callback(called.append)
     publisher.flush()
     assert called == [delivery] and "ZeroDivisionError" in caplog.text
+
+
+def test_flush_waits_for_a_callback_that_a_callback_adds(client):
+    publisher, called = client.publisher("s"), []
+    delivery = publisher.send("a")
+    delivery.add_done_callback(lambda _: delivery.add_done_callback(called.append))
+    publisher.flush()
+    assert called == [delivery]
+
+
+def test_full_batches_move_to_added_partitions():
+    outbox = Outbox("s", batch_bytes=300)
+    outbox.open(1, 1)
+    events = [(b"%d" % n, bytes(n)) for n in range(40)]
+    places = [outbox.add(key, value, (), 1000, len(key + value), None) for key, value in events]
+    assert len(places[0][0].records) == 1 < places[0][0].count
+    outbox.start_switch(Switch(4, UnreachableError("the stream was recreated")))
+    moved = [batch.outcome[index] for batch, index in places]
+    assert [((event := batch.events()[index]).key, event.value) for batch, index in moved] == events
+    assert outbox.used_bytes == sum(batch.size for batch in outbox.pending())
+
+
+def test_only_the_first_two_queued_batches_wake_the_sender():
+    outbox, wakes = Outbox("s", batch_bytes=1), []
+    outbox.open(1, 1)
+    for _ in range(3):
+        outbox.has_new_work = False
+        outbox.add(None, b"a", (), 1000, 1, None)
+        wakes.append(outbox.has_new_work)
+    assert wakes == [True, True, False]
 
 
 def test_log_handler_can_publish_the_clients_own_warnings(fake, client, intercept, monkeypatch):

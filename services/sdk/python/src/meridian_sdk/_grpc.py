@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError, Message
 
 from . import proto
 from ._credentials import Authenticator
+from ._records import unsigned_varint
 from ._threads import Wakeup
 from ._tokens import retryable_rejection
 from .errors import DEADLINE_EXCEEDED, UNKNOWN, MeridianError, UnreachableError, protocol_error
@@ -26,6 +27,9 @@ PUBLISH_BATCHES = "/meridian.v1.EventService/PublishBatches"
 SUBSCRIBE = "/meridian.v1.EventService/Subscribe"
 # The largest batch plus its envelope.
 MAX_MESSAGE_BYTES = 9 << 20
+_PREFIX_BYTES = 5
+# Protobuf's wire type for bytes.
+_LENGTH_DELIMITED = 2
 _BOOTSTRAP_HEADER = "meridian-founding"
 # The codes with which a proxy reports a broken connection.
 _PROXY_CODES = (1, 2, 8, 13, 14)
@@ -40,7 +44,9 @@ class Call(Generic[M]):
 
     def __init__(self, response_type: type[M], write: Callable[[bytes, bool], None], reset: Callable[[], None]) -> None:
         self._response_type, self._write, self._reset = response_type, write, reset
-        self._input = bytearray()
+        # The received parts of a message or of its prefix, and the number of bytes that it still lacks.
+        self._parts: list[bytes] = []
+        self._missing, self._is_prefix = _PREFIX_BYTES, True
         self._responses: deque[M] = deque()
         self.error: MeridianError | None = None
         # True if the call has ended with the status OK.
@@ -53,7 +59,14 @@ class Call(Generic[M]):
     def send(self, request: Message, is_last: bool = False) -> None:
         if not self.error:
             data = request.SerializeToString()
-            self._write(len(data).to_bytes(5, "big") + data, is_last)
+            self._write(len(data).to_bytes(_PREFIX_BYTES, "big") + data, is_last)
+
+    def send_with_bytes(self, request: Message, field: str, content: bytes) -> None:
+        """Sends a request with a large field of type bytes, which protobuf would copy three times."""
+        if not self.error:
+            tag = request.DESCRIPTOR.fields_by_name[field].number << 3 | _LENGTH_DELIMITED
+            head = request.SerializeToString() + unsigned_varint(tag) + unsigned_varint(len(content))
+            self._write(b"".join(((len(head) + len(content)).to_bytes(_PREFIX_BYTES, "big"), head, content)), False)
 
     def poll(self) -> M | None:
         """Returns a response that has arrived. Raises an error once the call has ended, even successfully."""
@@ -76,18 +89,20 @@ class Call(Generic[M]):
             self.wakeup.set()
 
     def feed(self, data: bytes | memoryview) -> None:
-        self._input += data
-        while len(self._input) >= 5 and not self.error:
-            # The first byte is the compression flag, which the client never allows.
-            end = 5 + int.from_bytes(self._input[:5], "big")
-            if end > 5 + MAX_MESSAGE_BYTES:
-                self.end(protocol_error("a response is compressed or too large"))
-            elif len(self._input) < end:
+        while (data or not self._missing) and not self.error:
+            part, data = data[: self._missing], data[self._missing :]
+            self._parts.append(bytes(part))
+            self._missing -= len(part)
+            if self._missing:
                 return
+            encoded, self._parts = b"".join(self._parts), []
+            if self._is_prefix:
+                # The first byte is the compression flag, which the client never allows.
+                self._missing, self._is_prefix = int.from_bytes(encoded, "big"), False
+                if self._missing > MAX_MESSAGE_BYTES:
+                    self.end(protocol_error("a response is compressed or too large"))
             else:
-                with memoryview(self._input) as view:
-                    encoded = bytes(view[5:end])
-                del self._input[:end]
+                self._missing, self._is_prefix = _PREFIX_BYTES, True
                 try:
                     self._responses.append(self._response_type.FromString(encoded))
                 except DecodeError as error:

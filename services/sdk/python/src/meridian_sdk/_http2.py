@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import math
 import ssl
+import struct
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -38,9 +40,13 @@ _WINDOW = 1 << 30
 _MAX_FRAME_BYTES = 1 << 20
 # A node that is silent for this long during a call is probed, and has as long again to answer.
 _PROBE_TIMEOUT = 5.0
-_SETTINGS_FRAME, _TLS_ALERT = 4, 21
+_DATA_FRAME, _SETTINGS_FRAME, _WINDOW_UPDATE_FRAME, _TLS_ALERT = 0, 4, 8, 21
+# The payload's length with the type in the lowest byte, the flags, and the stream.
+_FRAME_HEADER = struct.Struct(">IBI")
+# The data that bypasses h2 is acknowledged in steps of this size. h2 holds back up to half a window for the rest.
+_WINDOW_UPDATE_BYTES = _WINDOW // 4
 _TLS_REQUIRED = "the port requires TLS; use https:// in the endpoint"
-# All connections can share this, because they run on one thread and h2 copies what it receives.
+# All connections can share this, because they run on one thread and copy what they receive.
 _RECEIVE_BUFFER = memoryview(bytearray(1 << 19))
 
 
@@ -81,6 +87,10 @@ class _Stream:
     headers: dict[str, str]
     # Unsent messages, each with whether it is the last one.
     output: deque[tuple[memoryview, bool]] = field(default_factory=deque)
+    # Whether received data may bypass h2: after the headers, unless h2 must check a content length.
+    may_bypass: bool = False
+    # Received bytes that have bypassed h2 since the last window update.
+    bypassed: int = 0
 
 
 class Http2Connection(asyncio.BufferedProtocol):
@@ -89,7 +99,14 @@ class Http2Connection(asyncio.BufferedProtocol):
         self._session = _Session()
         self._streams: dict[int, _Stream] = {}
         self._has_settings = self._is_paused = self._is_draining = False
-        self._first_bytes = b""
+        self._first_bytes = self._frame_header = b""
+        # The missing bytes of the current frame's payload, and their recipient.
+        self._payload_left = 0
+        self._on_payload: Callable[[memoryview], None] = self._receive_with_h2
+        # The parts of the frames that precede h2's output.
+        self._output: list[bytes | memoryview] = []
+        # Received bytes of all streams that have bypassed h2 since the last window update.
+        self._bypassed = 0
         self._error: MeridianError | None = None
         self._handshake = Wakeup()
         self._active_at = running_time()
@@ -165,8 +182,14 @@ class Http2Connection(asyncio.BufferedProtocol):
                 self._transmit()
 
     def _transmit(self) -> None:
-        if (data := self._session.data_to_send()) and not self._transport.is_closing():
+        data, self._output = b"".join([*self._output, self._session.data_to_send()]), []
+        if data and not self._transport.is_closing():
             self._transport.write(data)
+
+    def _queue_frame(self, kind: int, stream_id: int, payload: bytes | memoryview) -> None:
+        """Queues a frame that bypasses h2, after those that h2 has queued."""
+        header = _FRAME_HEADER.pack(len(payload) << 8 | kind, 0, stream_id)
+        self._output += (self._session.data_to_send(), header, payload)
 
     def _write(self, stream_id: int, data: bytes, is_last: bool) -> None:
         self._streams[stream_id].output.append((memoryview(data), is_last))
@@ -179,7 +202,13 @@ class Http2Connection(asyncio.BufferedProtocol):
             data, is_last = stream.output.popleft()
             if (size := min(len(data), window, session.max_outbound_frame_size)) < len(data):
                 stream.output.appendleft((data[size:], is_last))
-            session.send_data(stream_id, data[:size], end_stream=is_last and size == len(data))
+            if is_last and size == len(data):
+                session.send_data(stream_id, data, end_stream=True)
+            else:
+                # h2 would copy the data four times. Without END_STREAM, a frame changes only the two windows.
+                self._queue_frame(_DATA_FRAME, stream_id, data[:size])
+                session.outbound_flow_control_window -= size
+                session.streams[stream_id].outbound_flow_control_window -= size
         if stream.call.is_congested and not stream.output:
             stream.call.wakeup.set()
         stream.call.is_congested = bool(stream.output)
@@ -226,15 +255,45 @@ class Http2Connection(asyncio.BufferedProtocol):
         self._active_at, data = running_time(), _RECEIVE_BUFFER[:nbytes]
         if not self._has_settings:
             self._check_protocol(data)
-        if self._error:
-            return
+        while data and not self._error:
+            if size := min(self._payload_left, len(data)):
+                self._payload_left -= size
+                self._on_payload(data[:size])
+            else:
+                size = _FRAME_HEADER.size - len(self._frame_header)
+                self._frame_header += data[:size]
+                if len(self._frame_header) == _FRAME_HEADER.size:
+                    self._start_frame()
+            data = data[size:]
+        self._flush_all()
+
+    def _start_frame(self) -> None:
+        """Routes a frame. Plain data of an open call bypasses h2, which would copy it three times."""
+        header, self._frame_header = self._frame_header, b""
+        first, flags, stream_id = _FRAME_HEADER.unpack(header)
+        size = self._payload_left = first >> 8
+        stream = self._streams.get(stream_id)
+        if first & 0xFF == _DATA_FRAME and not flags and size <= _MAX_FRAME_BYTES and stream and stream.may_bypass:
+            self._on_payload = stream.call.feed
+            self._bypassed = self._replenish_window(0, self._bypassed + size)
+            stream.bypassed = self._replenish_window(stream_id, stream.bypassed + size)
+        else:
+            self._on_payload = self._receive_with_h2
+            self._receive_with_h2(header)
+
+    def _replenish_window(self, stream_id: int, bypassed: int) -> int:
+        """Queues a window update if one is due, and returns the bytes that remain unacknowledged."""
+        if bypassed < _WINDOW_UPDATE_BYTES:
+            return bypassed
+        self._queue_frame(_WINDOW_UPDATE_FRAME, stream_id, bypassed.to_bytes(4, "big"))
+        return 0
+
+    def _receive_with_h2(self, data: bytes | memoryview) -> None:
         try:
             for event in self._session.receive_data(data):
                 self._on_event(event)
         except H2Error as error:
             self.close(protocol_error(f"invalid HTTP/2 frame from {self._endpoint}: {error}"))
-        # h2 is ahead of the events until the last one, so nothing may be sent earlier.
-        self._flush_all()
 
     def _check_protocol(self, data: memoryview) -> None:
         """Explains a wrong port, whose response h2 would take for the start of a large frame."""
@@ -252,6 +311,7 @@ class Http2Connection(asyncio.BufferedProtocol):
                     stream.call.feed(event.data)
             case events.ResponseReceived() | events.TrailersReceived() if stream:
                 headers = cast(dict[str, str], dict(event.headers))
+                stream.may_bypass = "content-length" not in headers
                 error = self._metadata.error_of(stream.headers, headers)
                 if error or (event.stream_ended and "grpc-status" in headers):
                     stream.call.end(error)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from . import proto
 from ._cluster import backoff
 from ._partition import Batch, Partition, Session
-from ._records import encode_record, partition_for_key
+from ._records import KEY_HASHES, encode_record
 from ._runtime import log
 from .errors import MeridianError, PublishError, from_message, protocol_error
 from .events import DELIVER_AT_HEADER, Ack, Headers, ack_of
@@ -92,36 +92,47 @@ class Outbox:
         self, key: bytes | None, value: bytes | None, headers: Headers, time: int, size: int, partition: int | None
     ) -> tuple[Batch, int]:
         """Queues an event, and returns its batch and index."""
-        is_sticky = partition is None and key is None
-        if (number := partition) is None:
-            number = self._sticky if key is None else partition_for_key(key, self.key_partitions)
+        if partition is not None:
+            number = partition
+        elif key is None:
+            number = self._sticky
+        else:
+            # This inlines `partition_for_key`.
+            number = KEY_HASHES[key] % self.key_partitions
         queue = self.partitions[number].queue
         if queue and not (batch := queue[-1]).is_closed and batch.size + size <= self._batch_bytes:
             is_new = False
         else:
-            if is_sticky and queue:
-                self._sticky = (number + 1) % len(self.partitions)
-                return self.add(key, value, headers, time, size, self._sticky)
-            batch, is_new, self.has_new_work = Batch(time), True, True
+            if queue:
+                # Concatenating is cheapest while the records are in the CPU's cache, and frees memory for the next.
+                batch.records = [b"".join(batch.records)]
+                if partition is None and key is None:
+                    self._sticky = (number + 1) % len(self.partitions)
+                    return self.add(key, value, headers, time, size, self._sticky)
+            # The first batch can be sent, and the second ends its lingering. Later ones change nothing for the sender.
+            self.has_new_work = self.has_new_work or len(queue) < 2
+            batch, is_new = Batch(time), True
         index = batch.count
         record = encode_record(index, time - batch.first_time, key, value, headers)
         cost = len(record) + EVENT_OVERHEAD
         if time > batch.last_time:
             batch.last_time = time
-        if key is not None and partition is None:
-            batch.has_keys = True
-        elif key is not None:
-            batch.pinned.add(index)
-        for name, _ in headers or ():
-            if name == DELIVER_AT_HEADER:
-                batch.has_delivery_times = True
-        # CPython raises KeyboardInterrupt only at calls and loops. These lines have none, so Ctrl-C cannot split them.
-        batch.records += (record,)
-        batch.count += 1
+        if key is not None:
+            if partition is None:
+                batch.has_keys = True
+            else:
+                batch.pinned.add(index)
+        if headers:
+            for name, _ in headers:
+                if name == DELIVER_AT_HEADER:
+                    batch.has_delivery_times = True
+        # CPython raises KeyboardInterrupt only after calls and in loops, so Ctrl-C cannot split these lines.
+        batch.count = index + 1
         batch.size += cost
         self.used_bytes += cost
         if is_new:
             queue += (batch,)
+        batch.records.append(record)
         return batch, index
 
     def pending(self) -> list[Batch]:
@@ -289,7 +300,8 @@ class Outbox:
                     # The acknowledgement of the valid events before this one resets the count of violations.
                     queue[-1].is_closed = True
             else:
-                size = len(batch.records[index])
+                time_delta = event.timestamp_ms - batch.first_time
+                size = len(encode_record(index, time_delta, event.key, event.value, event.headers))
                 moved.append(self.add(event.key, event.value, event.headers, event.timestamp_ms, size, explicit))
         self._settle(batch, moved)
 

@@ -29,6 +29,7 @@ class Batch:
     """Collects events, gets a sequence number, and is then resent unchanged until it has an outcome."""
 
     def __init__(self, timestamp_ms: int) -> None:
+        # The encoded events. Those of a full batch are concatenated.
         self.records: list[bytes] = []
         self.first_time = self.last_time = timestamp_ms
         self.count = self.size = self.tries = 0
@@ -43,13 +44,13 @@ class Batch:
         # The first event's position, an error, or the batch and index to which each event was moved.
         self.outcome: Ack | PublishError | list[tuple[Batch, int]] | None = None
         self.settled: Future[None] = Future()
-        # The callbacks and their deliveries, for each event loop. None stands for the callback thread.
-        self.callbacks: dict[object, deque[tuple[Any, Any]]] = {}
+        # Callbacks alternating with their deliveries, for each event loop. None stands for the callback thread.
+        self.callbacks: dict[object, deque[Any]] = {}
         # Indexes of the events whose failure the application has seen.
         self.reported: set[int] = set()
 
     def encode(self, codec: Compression) -> bytes:
-        return encode_batch(self.records, self.first_time, self.last_time, codec, self.producer)
+        return encode_batch(self.records, self.first_time, self.last_time, codec, self.producer, self.count)
 
     def events(self) -> list[RawEvent]:
         return decode_batch(self.encode("none"), Lane(0, 0, 0, 0), 0)

@@ -5,7 +5,7 @@ This code runs for every event, so it inlines the common cases instead of callin
 
 import struct
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from io import SEEK_CUR, BytesIO
 
 import google_crc32c
 
@@ -21,18 +21,24 @@ _FIELDS = struct.Struct(">HiqqqhiI")
 _HEADER_BYTES = _PREFIX.size + _FIELDS.size
 _MAGIC = 2
 NO_PRODUCER = (-1, -1, -1)
+_MAX_CACHED_KEYS, _MAX_CACHED_KEY_BYTES = 4096, 256
 
 
 def varint(number: int) -> bytes:
     """Encodes a zigzag varint."""
-    rest, encoded = (number << 1) ^ (number >> 63), b""
+    return unsigned_varint((number << 1) ^ (number >> 63))
+
+
+def unsigned_varint(rest: int) -> bytes:
+    encoded = []
     while rest > 0x7F:
-        encoded += (rest & 0x7F | 0x80).to_bytes(1, "big")
+        encoded.append(rest & 0x7F | 0x80)
         rest >>= 7
-    return encoded + rest.to_bytes(1, "big")
+    encoded.append(rest)
+    return bytes(encoded)
 
 
-_SMALL = {number: varint(number) for number in range(-1, 4096)}
+_SMALL = [varint(number) for number in range(4096)]
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
@@ -47,35 +53,44 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def encode_record(index: int, time_delta: int, key: bytes | None, value: bytes | None, headers: Headers) -> bytes:
-    tail = b"\0"
-    if headers:
-        tail = varint(len(headers)) + b"".join([_sized(name.encode()) + _sized(content) for name, content in headers])
-    key_size, value_size = -1 if key is None else len(key), -1 if value is None else len(value)
-    body = b"".join((
-        b"\0",
-        _SMALL[time_delta] if time_delta in _SMALL else varint(time_delta),
-        _SMALL[index] if index < 4096 else varint(index),
-        _SMALL[key_size] if key_size < 4096 else varint(key_size),
-        key or b"",
-        _SMALL[value_size] if value_size < 4096 else varint(value_size),
-        value or b"",
-        tail,
-    ))  # fmt: skip
-    return (_SMALL[size] if (size := len(body)) < 4096 else varint(size)) + body
+    time = _SMALL[time_delta] if 0 <= time_delta < 4096 else varint(time_delta)
+    delta = _SMALL[index] if index < 4096 else varint(index)
+    if key is None:
+        key, key_size, key_prefix = b"", 0, b"\1"
+    else:
+        key_prefix = _SMALL[key_size] if (key_size := len(key)) < 4096 else varint(key_size)
+    if value is None:
+        value, value_size, value_prefix = b"", 0, b"\1"
+    else:
+        value_prefix = _SMALL[value_size] if (value_size := len(value)) < 4096 else varint(value_size)
+    tail = _encode_headers(headers) if headers else b"\0"
+    size = 1 + len(time) + len(delta) + len(key_prefix) + len(value_prefix) + len(tail) + key_size + value_size
+    length = _SMALL[size] if size < 4096 else varint(size)
+    return b"".join((length, b"\0", time, delta, key_prefix, key, value_prefix, value, tail))
+
+
+def _encode_headers(headers: Headers) -> bytes:
+    return varint(len(headers)) + b"".join([_sized(name.encode()) + _sized(content) for name, content in headers])
 
 
 def _sized(data: bytes | None) -> bytes:
-    return b"\1" if data is None else (_SMALL.get(len(data)) or varint(len(data))) + data
+    return b"\1" if data is None else (_SMALL[size] if (size := len(data)) < 4096 else varint(size)) + data
 
 
 def encode_batch(
-    records: list[bytes], first_time: int, last_time: int, codec: Compression, producer: tuple[int, int, int]
+    records: list[bytes],
+    first_time: int,
+    last_time: int,
+    codec: Compression,
+    producer: tuple[int, int, int],
+    count: int | None = None,
 ) -> bytes:
-    plain = b"".join(records)
+    """`count` is the number of records, if some are already concatenated."""
+    plain, count = b"".join(records), count or len(records)
     content = compress(codec, plain)
     if len(content) > len(plain) - len(plain) // 16:
         content, codec = plain, "none"
-    fields = _FIELDS.pack(CODECS.index(codec), len(records) - 1, first_time, last_time, *producer, len(records))
+    fields = _FIELDS.pack(CODECS.index(codec), count - 1, first_time, last_time, *producer, count)
     checksum = google_crc32c.extend(google_crc32c.value(fields), content)
     return b"".join((_PREFIX.pack(0, _HEADER_BYTES - 12 + len(content), -1, _MAGIC, checksum), fields, content))
 
@@ -109,47 +124,79 @@ def _read_offsets(data: bytes, at: int, base_offset: int, count: int) -> Iterato
 
 
 def _decode_records(data: bytes, at: int, lane: Lane, offsets: Iterable[int], first_time: int) -> list[RawEvent]:
+    # A stream is faster than indexing, which allocates an integer for each position. It shares the memory of `data`.
+    stream = BytesIO(data)
+    read, seek, tell, new = stream.read, stream.seek, stream.tell, object.__new__
+    seek(at)
     events = []
+    # The last time delta that had one byte, and its timestamp.
+    known_time, known_timestamp = 0, first_time
     for offset in offsets:
-        # Skip the record's length and attributes.
-        while data[at] > 0x7F:
-            at += 1
-        if (byte := data[at + 2]) < 0x80 and not byte & 1:
-            time_delta = byte >> 1
-            at += 3
-        else:
-            time_delta, at = read_varint(data, at + 2)
-        # Skip the offset delta.
-        while data[at] > 0x7F:
-            at += 1
+        # Calling `Event` would take twice as long as setting its fields.
+        event: RawEvent = new(Event)
+        event.lane = lane
+        event.offset = offset
+        event.may_be_repeated = False
+        event.stream_offset = None
 
-        if (byte := data[at + 1]) == 1:
-            key = None
-            at += 2
-        elif byte < 0x80:
-            key = data[at + 2 : (at := at + 2 + (byte >> 1))]
+        # Skip the length and the attributes. Read three more bytes: usually the two deltas and the key's size.
+        low, high = read(2)
+        if low < 0x80:
+            time, delta, size = read(3)
         else:
-            key, at = _read_bytes(data, at + 1)
+            while high > 0x7F:
+                high = read(1)[0]
+            _, time, delta, size = read(4)
 
-        if (byte := data[at]) > 0x7F and (high := data[at + 1]) < 0x80:
-            value: bytes | None = data[at + 2 : (at := at + 2 + (high << 6) + (byte >> 1) - 64)]
-        elif byte < 0x80 and byte != 1:
-            value = data[at + 1 : (at := at + 1 + (byte >> 1))]
+        if time == known_time:
+            event.timestamp_ms = known_timestamp
+        elif time < 0x80:
+            known_time = time
+            event.timestamp_ms = known_timestamp = first_time + ((time >> 1) ^ -(time & 1))
         else:
-            value, at = _read_bytes(data, at)
+            time, at = read_varint(data, tell() - 3)
+            event.timestamp_ms = first_time + time
+            seek(at)
+            delta, size = read(2)
 
-        if data[at]:
-            headers, at = _read_headers(data, at)
-            events.append(Event(lane, offset, first_time + time_delta, key, value, headers))
+        while delta > 0x7F:
+            delta = size
+            size = read(1)[0]
+
+        if size == 1:
+            event.key = None
+        elif size < 0x80:
+            event.key = read(size >> 1)
         else:
-            at += 1
-            events.append(Event(lane, offset, first_time + time_delta, key, value))
-    if at != len(data):
+            event.key, at = _read_bytes(data, tell() - 1)
+            seek(at)
+
+        low, high = read(2)
+        if low < 0x80:
+            seek(-1, SEEK_CUR)
+            event.value = None if low == 1 else read(low >> 1)
+        elif high < 0x80:
+            event.value = read((high << 6) + ((low >> 1) - 64))
+        elif (highest := read(1)[0]) < 0x80:
+            event.value = read((highest << 13) + ((high - 128) << 6) + ((low >> 1) - 64))
+        else:
+            event.value, at = _read_bytes(data, tell() - 3)
+            seek(at)
+
+        if read(1)[0]:
+            event.headers, at = _read_headers(data, tell() - 1)
+            seek(at)
+        else:
+            event.headers = ()
+        events.append(event)
+    if tell() != len(data):
         raise ValueError("the records do not match the batch's length")
     return events
 
 
 def _read_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
+    if (byte := data[at]) < 0x80 and not byte & 1:
+        return data[at + 1 : (end := at + 1 + (byte >> 1))], end
     size, at = read_varint(data, at)
     return (None, at) if size < 0 else (data[at : at + size], at + size)
 
@@ -177,9 +224,21 @@ def _murmur2(key: bytes) -> int:
     return (state ^ state >> 15) & 0x7FFFFFFF
 
 
-_cached_murmur2 = lru_cache(4096)(_murmur2)
+class _KeyHashes(dict[bytes, int]):
+    """Caches the hashes of short keys. A lookup takes less than half the time of `lru_cache`."""
+
+    def __missing__(self, key: bytes) -> int:
+        hashed = _murmur2(key)
+        if len(key) <= _MAX_CACHED_KEY_BYTES:
+            if len(self) >= _MAX_CACHED_KEYS:
+                self.clear()
+            self[key] = hashed
+        return hashed
+
+
+KEY_HASHES = _KeyHashes()
 
 
 def partition_for_key(key: bytes, partitions: int) -> int:
     """Returns a key's partition. All Meridian clients and Kafka's murmur2 partitioner use this mapping."""
-    return (_cached_murmur2(key) if len(key) <= 256 else _murmur2(key)) % partitions
+    return (KEY_HASHES[key] if len(key) <= _MAX_CACHED_KEY_BYTES else _murmur2(key)) % partitions

@@ -271,11 +271,8 @@ class Sender(Resource):
             request, batch = due
             outbox.partitions[request.partition].last_used_at = elapsed_time()
             self._address(request)
-            if batch.has_delivery_times:
-                request.batch_with_delivery_times = batch.encode(config.compression)
-            else:
-                request.batch = batch.encode(config.compression)
-            call.send(request)
+            field = "batch_with_delivery_times" if batch.has_delivery_times else "batch"
+            call.send_with_bytes(request, field, batch.encode(config.compression))
             # Let heartbeats and other publishers run.
             await asyncio.sleep(0)
         elif not (is_idle and self.is_closed):

@@ -117,11 +117,12 @@ class Consumer(BlockingReader["AsyncConsumer[T]", T], Generic[T]):
         return self._iterate(self._inner)
 
     def _iterate(self, inner: AsyncConsumer[T]) -> Iterator[Event[T]]:
+        is_raw, io = not inner._decoder, inner._io
         while event := next(self, None):
             yield event
             # This inlines `_take`, which saves two calls per event.
-            while inner._events and not (inner._decoder or inner._is_stopped or inner._io.is_inherited):
-                buffered = inner._events.pop()
+            while is_raw and (events := inner._events) and not (inner._is_stopped or io.is_inherited):
+                buffered = events.pop()
                 inner._progress.delivered = buffered.offset + 1
                 yield buffered
 

@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from functools import partial
+from itertools import repeat
 from typing import Any, Generic, TypedDict
 
 from typing_extensions import TypeVar, Unpack
@@ -36,6 +37,8 @@ _MAX_HEADERS = 1024
 _MAX_IDEMPOTENCY_KEY_BYTES = 256
 _MAX_DELIVERY_DELAY = timedelta(days=30)
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+# Creates a named tuple without its slow constructor.
+_new_tuple = tuple.__new__
 
 
 class PublisherOptions(TypedDict, total=False):
@@ -75,10 +78,10 @@ class Delivery:
     """The outcome of a sent event. Await it, or call `result`. A timeout or cancellation does not recall the event."""
 
     __slots__ = ("_batch", "_index", "_io")
-
-    def __init__(self, io: IoThread, place: tuple[Batch, int]) -> None:
-        self._io = io
-        self._batch, self._index = place
+    # The publisher sets these itself, which is much faster than calling a constructor.
+    _batch: Batch
+    _index: int
+    _io: IoThread
 
     def _locate(self) -> tuple[Batch, int]:
         batch, index = self._batch, self._index
@@ -93,7 +96,7 @@ class Delivery:
     def result(self, timeout: float | None = None) -> Ack:
         """Blocks until the event is stored. Raises `PublishError` if it fails, and `TimeoutError` after the timeout."""
         if type(first := self._batch.outcome) is Ack:
-            return tuple.__new__(Ack, (first[0], first[1] + self._index, first[2], first[3]))
+            return _new_tuple(Ack, (first[0], first[1] + self._index, first[2], first[3]))
         return drive(self._wait(Waiter(self._io, is_blocking=True), Deadline(timeout)))
 
     def __await__(self) -> Generator[Any, None, Ack]:
@@ -115,12 +118,12 @@ class Delivery:
         """Calls a function with this delivery when it is done: on the caller's event loop, or else in a thread."""
         batch, loop = self._batch, asyncio._get_running_loop()
         if (waiting := batch.callbacks.get(loop)) is not None and not self._io.is_inherited:
-            waiting.append((callback, self))
+            waiting += (callback, self)
             if batch.outcome is None:
                 return
         else:
             self._io.check_process()
-            batch.callbacks.setdefault(loop, deque()).append((callback, self))
+            batch.callbacks.setdefault(loop, deque()).extend((callback, self))
         _schedule_callbacks(self._io, batch, loop)
 
 
@@ -132,10 +135,13 @@ def _schedule_callbacks(io: IoThread, batch: Batch, loop: asyncio.AbstractEventL
 
 def _run_callbacks(io: IoThread, batch: Batch, loop: asyncio.AbstractEventLoop | None) -> None:
     waiting, has_moved = batch.callbacks[loop], isinstance(batch.outcome, list)
+    # Storing a tuple for each pair would slow down garbage collection. Ctrl-C cannot split a step of `zip`.
+    items = map(deque.popleft, repeat(waiting))
+    pairs = zip(items, items, strict=True)
     while waiting:
-        callback, delivery = waiting.popleft()
+        callback, delivery = next(pairs)
         if has_moved:
-            (moved := delivery._locate()[0]).callbacks.setdefault(loop, deque()).append((callback, delivery))
+            (moved := delivery._locate()[0]).callbacks.setdefault(loop, deque()).extend((callback, delivery))
             _schedule_callbacks(io, moved, loop)
             # A `flush` may already be waiting for this thread.
             if moved.outcome is not None:
@@ -235,13 +241,15 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
         outbox = sender.outbox
         if outbox.used_bytes >= self._memory_bytes or not sender.event_limit or self._io.is_inherited:
             return None
-        if self._encoder and value is not None:
+        if self._encoder is not None and value is not None:
             value = self._encoder.encode(value)
         elif type(value) is not bytes:
             value = _to_bytes("value", value)
-        if key is not None and type(key) is not bytes:
-            key = _to_bytes("key", key)
-        size = (len(value) if value else 0) + (len(key) if key else 0)
+        size = 0 if value is None else len(value)
+        if key is not None:
+            if type(key) is not bytes:
+                key = _to_bytes("key", key)
+            size += len(key)
         if headers:
             headers = _to_headers(headers)
         if deliver_at is not None:
@@ -261,6 +269,8 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
             raise _invalid(Reason.INVALID_ARGUMENT, f"invalid timestamp_ms {timestamp_ms!r}: expected Unix time as int")
         if idempotency_key is not None:
             size += _size_of_idempotency_key(idempotency_key)
+        delivery = Delivery()
+        delivery._io = self._io
         with sender.lock:
             if sender.is_closed:
                 return None
@@ -271,16 +281,16 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
                     message = f"invalid partition {partition!r}: expected 0 to {count - 1}"
                     raise _invalid(Reason.NO_SUCH_PARTITION, message)
             if idempotency_key is None and not outbox.backlog:
-                place = outbox.add(key, value, headers, timestamp_ms, size, partition)
+                delivery._batch, delivery._index = outbox.add(key, value, headers, timestamp_ms, size, partition)
             else:
                 event = BacklogEvent(
                     Batch(0), idempotency_key, key, value, headers or (), timestamp_ms, size, partition
                 )
-                place = outbox.add_to_backlog(event)
+                delivery._batch, delivery._index = outbox.add_to_backlog(event)
         if outbox.has_new_work:
             outbox.has_new_work = False
             self._io.loop.call_soon_threadsafe(sender.wake)
-        return Delivery(self._io, place)
+        return delivery
 
     async def send(
         self,
@@ -294,9 +304,9 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
         deliver_at: datetime | None = None,
     ) -> Delivery:
         """Queues an event, and waits only if the buffer is full. A str is sent as UTF-8, and None is a tombstone."""
-        while not (
+        while (
             delivery := self._try_send(value, key, headers, timestamp_ms, partition, idempotency_key, deliver_at)
-        ):
+        ) is None:
             await self._wait_for_memory()
         return delivery
 
@@ -358,9 +368,9 @@ class Publisher(BlockingHandle["AsyncPublisher[V]"], Generic[V]):
         deliver_at: datetime | None = None,
     ) -> Delivery:
         """Queues an event, and blocks only if the buffer is full. A str is sent as UTF-8, and None is a tombstone."""
-        while not (
+        while (
             delivery := self._inner._try_send(value, key, headers, timestamp_ms, partition, idempotency_key, deliver_at)
-        ):
+        ) is None:
             drive(self._inner._wait_for_memory())
         return delivery
 

@@ -41,7 +41,7 @@ TRIALS = 3
 MAX_MEMORY_RATIO = 1.0
 SMOKE_WORKLOAD = Workload(warmup=100, events=2_000)
 LANGUAGES = (
-    Language("python", "confluent-kafka", Workload(warmup=30_000, events=450_000), 0.5, always_profiled=True),
+    Language("python", "confluent-kafka", Workload(warmup=30_000, events=450_000), 0.7, always_profiled=True),
     Language("typescript", "kafkajs", Workload(warmup=50_000, events=300_000), 1.0),
     Language("java", "kafka-clients", Workload(warmup=300_000, events=1_000_000), 1.0),
 )

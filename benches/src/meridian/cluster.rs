@@ -48,6 +48,7 @@ impl MeridianCluster {
     ///
     /// # Errors
     /// Fails if a node does not start.
+    #[cfg(test)]
     pub async fn start(
         binary: &Path,
         security: SecurityMode,

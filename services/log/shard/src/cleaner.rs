@@ -9,12 +9,15 @@ use std::time::{Duration, Instant};
 
 use meridian_storage::compaction::{CompactionError, FileCompactionPlan};
 use meridian_storage::index::{DeadBytes, Index, IndexError, LaneKeys, LaneState};
-use meridian_storage::{BackgroundStep, FrameLocation, VolumeEntry, WriterHandle, lower_thread_priority};
+use meridian_storage::{
+    BackgroundStep, FrameLocation, ScannedFile, VolumeEntry, WriterHandle, lower_thread_priority,
+};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
 
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion, is_nearly_full};
+use crate::file_scans::FileScans;
 use crate::lane_starts::{OldestEventTimeCache, record_expiries, record_lane_starts, trim_lane_before};
 use crate::retention::{LaneRetention, first_offset_after_time, start_offset_for_size_limit};
 use crate::retention_clock::{RetentionClock, add_duration};
@@ -101,6 +104,7 @@ pub(crate) struct VolumeCleaner {
     release_time_by_file: BTreeMap<u64, Instant>,
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
+    file_scans: FileScans,
     /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
     passes_awaiting_compaction_by_file: HashMap<u64, u32>,
     /// For each file with dead data, the earliest time of a pass that saw it. The index can have a later time, if a clock
@@ -153,6 +157,7 @@ impl VolumeCleaner {
             disk_pressure,
             last_write_round_by_compacted_file,
             files_to_compact,
+            file_scans: FileScans::default(),
             release_time_by_file: BTreeMap::new(),
             passes_awaiting_compaction_by_file: HashMap::new(),
             dead_data_seen_at_by_file: HashMap::new(),
@@ -223,6 +228,7 @@ impl VolumeCleaner {
         }
         (self.files_to_compact, self.is_space_low, self.is_out_of_space) =
             (files_to_compact.clone(), shortfall_bytes > 0, false);
+        self.file_scans = FileScans::default();
         self.update_throttle();
         Ok((report, files_to_compact))
     }
@@ -272,13 +278,12 @@ impl VolumeCleaner {
         self.is_space_low || self.writer.is_disk_full()
     }
 
-    /// Returns how long a pass may compact files. The remaining files are compacted in a later pass.
+    /// Returns how long a pass may compact files, given the delay before the next. That pass compacts the remaining files.
     ///
     /// If space is low, the next compaction waits until this one's files are removed. A short scan interval would then
     /// free only a file or two per wait, so the pass may compact for a whole grace period.
-    pub fn compaction_time_limit(&self) -> Duration {
-        let CleanerConfig { lane_scan_interval, file_removal_grace_period, .. } = self.config;
-        if self.is_urgent() { lane_scan_interval.max(file_removal_grace_period) } else { lane_scan_interval }
+    pub fn compaction_time_limit(&self, scan_delay: Duration) -> Duration {
+        if self.is_urgent() { scan_delay.max(self.config.file_removal_grace_period) } else { scan_delay }
     }
 
     /// Returns the delay before the next scan, given that the last one took `elapsed`.
@@ -546,7 +551,7 @@ impl VolumeCleaner {
     /// data of the next `MIN_FREED_FILES_TO_USE_DISK_RESERVE` files to compact fits in one file.
     fn should_use_disk_reserve(&self) -> bool {
         let plans =
-            self.files_to_compact.iter().filter_map(|file| self.plan_compaction(*file).ok().flatten());
+            self.files_to_compact.iter().filter_map(|file| self.plan_compaction(*file, None).ok().flatten());
         let live_bytes_per_file: Vec<u64> =
             plans.take(MIN_FREED_FILES_TO_USE_DISK_RESERVE).map(|plan| plan.live_bytes()).collect();
         live_bytes_per_file.len() == MIN_FREED_FILES_TO_USE_DISK_RESERVE
@@ -562,9 +567,13 @@ impl VolumeCleaner {
     }
 
     /// Plans what to do with each frame of a file. Returns `None` if the file cannot be compacted now.
-    fn plan_compaction(&self, file: u64) -> Result<Option<FileCompactionPlan>, CompactionError> {
+    fn plan_compaction(
+        &self,
+        file: u64,
+        scan: Option<ScannedFile>,
+    ) -> Result<Option<FileCompactionPlan>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
-        let Ok(Some(scanned_file)) = volume.scan(file) else { return Ok(None) };
+        let Some(scanned_file) = scan.or_else(|| volume.scan(file).ok()?) else { return Ok(None) };
         FileCompactionPlan::plan(&scanned_file, &self.writer.log_ends(), index, volume)
     }
 
@@ -572,13 +581,14 @@ impl VolumeCleaner {
     /// compacted now.
     fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
+        let scan = self.file_scans.take(volume, file, &self.files_to_compact);
         // Scanning the file is CPU-intensive, so run it at low priority unless publishes need the space.
         let scan_result = thread::scope(|scope| {
             let scan_thread = scope.spawn(|| {
                 if !self.is_urgent() {
                     lower_thread_priority();
                 }
-                self.plan_compaction(file)
+                self.plan_compaction(file, scan)
             });
             scan_thread.join()
         });

@@ -591,12 +591,17 @@ impl ShardHost {
         }
         // Flush the index first, because a file may be compacted only after its frames are durably indexed.
         self.flush_index().await;
-        let (compaction_start, time_limit) = (Instant::now(), cleaner.lock().compaction_time_limit());
+        let (compaction_start, time_limit) =
+            (Instant::now(), cleaner.lock().compaction_time_limit(*scan_delay));
         for file in due_files {
             if compaction_start.elapsed() > time_limit {
                 break;
             }
-            match run_blocking_cleaner_work(cleaner, move |cleaner| cleaner.compact(file)).await {
+            let compact = move |cleaner: &mut VolumeCleaner| {
+                cleaner.remove_due_files()?;
+                cleaner.compact(file)
+            };
+            match run_blocking_cleaner_work(cleaner, compact).await {
                 Ok(compaction_report) => on_report(compaction_report),
                 Err(error @ CompactionError::Index(_)) => return Err(error),
                 // A failure in one file does not stop the compaction of the others.

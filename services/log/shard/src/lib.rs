@@ -24,6 +24,7 @@ mod disk_pressure;
 mod effects;
 mod erase;
 mod eviction;
+mod file_scans;
 mod former_replica;
 mod handle;
 pub mod histories;

@@ -96,8 +96,16 @@ impl VolumeReader {
     /// # Errors
     /// Fails on an I/O error.
     pub fn scan(&self, number: u64) -> io::Result<Option<ScannedFile>> {
+        self.scan_up_to(number, usize::MAX)
+    }
+
+    /// Like [`Self::scan`], but also returns `None` once the file proves to have more than `max_entries`.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn scan_up_to(&self, number: u64, max_entries: usize) -> io::Result<Option<ScannedFile>> {
         let Some(file) = self.files.get(number) else { return Ok(None) };
-        ScannedFile::skim(ScanWindow::new(&file, self.scheduler()), &self.crc_secret, number).map(Some)
+        ScannedFile::skim(ScanWindow::new(&file, self.scheduler()), &self.crc_secret, number, max_entries)
     }
 
     /// Returns the size in bytes of a span, the unit in which the span cache reads volume files. Spans start at

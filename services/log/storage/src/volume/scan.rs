@@ -78,12 +78,13 @@ impl ScannedFile {
         file
     }
 
-    /// Like [`Self::parse`], but skips the payloads of rounds with large frames.
+    /// Like [`Self::parse`], but skips the payloads of rounds with large frames. Gives up after `max_entries`.
     pub(super) fn skim(
         mut window: ScanWindow<'_>,
         secret: &VolumeCrcSecret,
         number: u64,
-    ) -> io::Result<Self> {
+        mut max_entries: usize,
+    ) -> io::Result<Option<Self>> {
         let header_copies = window.read(0..MAX_HEADER_COPIES * BLOCK_BYTES, false)?;
         let (mut file, generation, mut byte_offset) = Self::without_rounds(header_copies, secret, number);
         let mut has_large_frames = true;
@@ -93,6 +94,10 @@ impl ScannedFile {
                 (has_large_frames, byte_offset) = (false, byte_offset + BLOCK_BYTES);
                 continue;
             };
+            let Some(remaining_entries) = max_entries.checked_sub(round.entry_count as usize) else {
+                return Ok(None);
+            };
+            max_entries = remaining_entries;
             has_large_frames = round.body_len / round.entry_count.max(1) >= MIN_MEAN_ENTRY_BYTES_TO_SKIM;
             let skimmed =
                 if has_large_frames { ScannedRound::skim(round, &mut window, secret, number)? } else { None };
@@ -102,7 +107,7 @@ impl ScannedFile {
             });
             byte_offset += round.padded_len() as usize;
         }
-        Ok(file)
+        Ok(Some(file))
     }
 
     /// Decodes the file's header. Also returns the generation of the rounds, and the position of the first.

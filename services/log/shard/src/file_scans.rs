@@ -1,0 +1,42 @@
+//! Scans several of the files that await compaction at once.
+//!
+//! Each read of a scan depends on the previous one, and waits behind the volume's writes. A single scan is therefore
+//! slower than a busy writer, although it reads little.
+
+use std::collections::HashMap;
+use std::thread;
+
+use meridian_storage::{ScannedFile, VolumeReader, lower_thread_priority};
+
+const MAX_CONCURRENT_SCANS: usize = 8;
+/// Limits the memory of the waiting results. A file with more entries is scanned when its turn comes.
+const MAX_ENTRIES_SCANNED_AHEAD: usize = 8192;
+
+/// The scans of sealed files that were made ahead of their turn. `None` if the scan must be repeated.
+#[derive(Default)]
+pub(crate) struct FileScans(HashMap<u64, Option<ScannedFile>>);
+
+impl FileScans {
+    /// Scans the files of `queue` from `file` on, unless that file was scanned ahead. Returns its scan, if that is complete.
+    pub fn take(&mut self, volume: &VolumeReader, file: u64, queue: &[u64]) -> Option<ScannedFile> {
+        let files: Vec<u64> =
+            queue.iter().copied().skip_while(|other| *other != file).take(MAX_CONCURRENT_SCANS).collect();
+        if !self.0.contains_key(&file) && files.len() > 1 {
+            thread::scope(|scope| {
+                let spawn_scan = |file: u64| {
+                    let scan = move || {
+                        lower_thread_priority();
+                        volume.scan_up_to(file, MAX_ENTRIES_SCANNED_AHEAD).ok().flatten()
+                    };
+                    Some((
+                        file,
+                        thread::Builder::new().name("volume-scan".into()).spawn_scoped(scope, scan).ok()?,
+                    ))
+                };
+                let scans: Vec<_> = files.into_iter().filter_map(spawn_scan).collect();
+                self.0 = scans.into_iter().map(|(file, scan)| (file, scan.join().ok().flatten())).collect();
+            });
+        }
+        self.0.remove(&file).flatten()
+    }
+}

@@ -21,7 +21,7 @@ from .changes import Crate, affected_crates, crate_of, crates_from_metadata, has
 from .execute import INTERRUPTED, run_step, run_steps
 from .history import History, Record
 from .results import Outcome, Result, succeeded, summary
-from .scenarios import GATE, MAY_SKIP_IN_CI, ROTATION, SCENARIOS, select, suites_of
+from .scenarios import GATE, MAY_SKIP_IN_CI, ON_DEMAND, ROTATION, SCENARIOS, select, suites_of
 from .steps import BUILT_SEPARATELY, Step, with_needs
 
 BUILD = Path(os.environ["MERIDIAN_BUILD"])
@@ -157,7 +157,7 @@ def check(base: str | None) -> bool:
 def run_suites(names: Sequence[str]) -> bool:
     if names == ["list"]:
         records = HISTORY.read()
-        for title, scenarios in (("Part of make test", GATE), ("In the rotation", ROTATION)):
+        for title, scenarios in (("Part of make test", GATE), ("In the rotation", ROTATION), ("On demand", ON_DEMAND)):
             print(title, *(f"  {step.name}: {records[step.name].describe()}" for step in scenarios), sep="\n")
         return True
     if unknown := [name for name in names if not select(name)]:

@@ -20,7 +20,7 @@ def parts(suite: str, count: int, budget: Budget) -> dict[str, Budget]:
 
 
 # For two 2 GHz Xeon cores. The budgets of builds and linters cover their first run after `make build`.
-BUDGETS = {
+MEASURED = {
     "rustfmt": Budget(cpu=30),
     "links": Budget(cpu=5),
     "guarantees": Budget(cpu=5),
@@ -115,7 +115,9 @@ BUDGETS = {
     "released:0.3.0:terraform-configurations": Budget(cpu=410, elapsed=490),
     "released:0.3.0:terraform-modules": Budget(cpu=20, elapsed=20),
     "released:0.3.0:typescript": Budget(cpu=60, elapsed=125),
-    # Estimates, not measurements. They include the builds that a scenario needs on a new machine.
+}
+# These include the builds that a scenario needs on a new machine. A scenario joins the rotation by moving to MEASURED.
+ESTIMATED = {
     "chaos:long:repair": Budget(cpu=500, elapsed=480),
     "chaos:long:load": Budget(cpu=700, elapsed=600),
     "chaos:long:other": Budget(cpu=500, elapsed=480),
@@ -184,6 +186,7 @@ BUDGETS = {
     "released:0.3.0:kafka-failover": Budget(cpu=450, elapsed=600),
     "released:0.3.0:kafka-oauth": Budget(cpu=30, elapsed=60),
 }
+BUDGETS = MEASURED | ESTIMATED
 
 
 def over_budget(results: Sequence[Result], budgets: Mapping[str, Budget]) -> list[str]:

@@ -1,6 +1,6 @@
 """Lists the scenarios: the end-to-end tests and the slow Rust tests.
 
-A scenario is named `suite` or `suite:part`, and is in one of two lists: GATE or ROTATION.
+A scenario is named `suite` or `suite:part`, and is in one of three lists: GATE, ROTATION or ON_DEMAND.
 """
 
 import re
@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from .budgets import ESTIMATED
 from .steps import (
     BENCHES,
     BUILD_BINARY,
@@ -292,8 +293,7 @@ GATE = [
     *map(client, ["go", *PACKAGED_CLIENTS]),
 ]
 
-# CI runs as many of these as its time allows.
-ROTATION = [
+SLOW = [
     rust_tests("command-clusters", nextest(COMMAND_CLUSTER_TESTS), covers=COMMAND),
     rust_tests("failover-clusters", nextest(FAILOVER_CLUSTER_TESTS), covers=[*SERVER, "services/node/tests/*"]),
     rust_tests("move-clusters", nextest(MOVE_CLUSTER_TESTS), covers=[*SERVER, "services/node/tests/*"]),
@@ -408,7 +408,10 @@ ROTATION = [
     ),
     *released(),
 ]
-SCENARIOS = [*GATE, *ROTATION]
+# CI runs as many of these as its time allows.
+ROTATION = [scenario for scenario in SLOW if scenario.name not in ESTIMATED]
+ON_DEMAND = [scenario for scenario in SLOW if scenario.name in ESTIMATED]
+SCENARIOS = [*GATE, *SLOW]
 # These need something that a CI machine may lack, so their skips do not fail CI: four cores, loop devices, a provider's
 # sources, the benchmarks' peers, or CAP_SYS_RESOURCE.
 MAY_SKIP_IN_CI = {"model:ordered-3", "model:long:ordered-3", "region", "openstack", "benches", "cloud:aws"}

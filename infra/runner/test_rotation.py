@@ -8,7 +8,7 @@ from . import plans, rotation
 from .budgets import BUDGETS, Budget, over_budget
 from .history import History, Record
 from .results import Outcome, Result
-from .scenarios import MAY_SKIP_IN_CI, ROTATION, SCENARIOS
+from .scenarios import MAY_SKIP_IN_CI, SCENARIOS, SLOW
 from .steps import Step, with_needs
 
 
@@ -80,7 +80,7 @@ class DeadlineTest(unittest.TestCase):
         self.assertEqual([step.timeout_seconds for step in ran], [4000 + rotation.MAX_OVERRUN_SECONDS])
 
     def test_every_scenario_that_reads_the_seed_gets_the_fixed_one(self):
-        readers = [step for step in ROTATION if re.search("MERIDIAN_SEED|RANDOM", step.command)]
+        readers = [step for step in SLOW if re.search("MERIDIAN_SEED|RANDOM", step.command)]
         self.assertEqual({step.random_seed for step in readers}, {True})
 
 
@@ -113,7 +113,7 @@ class BudgetsTest(unittest.TestCase):
         )
 
     def test_every_step_of_ci_has_a_budget(self):
-        self.assertCountEqual(BUDGETS, [step.name for step in with_needs([*plans.test_plan(["sdk"]), *ROTATION])])
+        self.assertCountEqual(BUDGETS, [step.name for step in with_needs([*plans.test_plan(["sdk"]), *SLOW])])
         self.assertEqual([step.name for step in SCENARIOS if not BUDGETS[step.name].elapsed], [])
 
     def test_contributing_lists_the_scenarios_that_take_over_12_minutes_or_may_skip(self):
@@ -121,8 +121,8 @@ class BudgetsTest(unittest.TestCase):
         first_column = "".join(re.findall(r"^\|[^|]*", section, re.MULTILINE))
         long_scenarios = {step.name for step in SCENARIOS if BUDGETS[step.name].elapsed > 12 * 60}
         self.assertCountEqual(re.findall(r"`(.*?)`", first_column), long_scenarios | MAY_SKIP_IN_CI)
-        self.assertLessEqual(MAY_SKIP_IN_CI, {step.name for step in ROTATION})
+        self.assertLessEqual(MAY_SKIP_IN_CI, {step.name for step in SLOW})
 
     def test_the_budgets_of_make_test_fit_into_20_minutes(self):
         seconds = sum(BUDGETS[step.name].elapsed for step in plans.test_plan(["sdk"]))
-        self.assertLessEqual(seconds, 20 * 60, "move a scenario from GATE to ROTATION, or make tests faster")
+        self.assertLessEqual(seconds, 20 * 60, "move a scenario from GATE to SLOW, or make tests faster")

@@ -65,6 +65,10 @@ impl TmpfsDir {
         )?;
         Ok(dir)
     }
+
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
 }
 
 impl Drop for TmpfsDir {

@@ -1,8 +1,8 @@
 //! Measures how ack latency rises while one node does every kind of background work at once.
 //!
-//! The joining region would normally have its own machine, so it gets only idle CPU time, and keeps its data in memory.
-//! It copies one stream. The others are restricted to the source region, because their compaction and moves would wait
-//! for it, and because the baseline has no live mirror.
+//! The bucket and the joining region would normally have their own machines, so they keep their data in memory.
+//! That region gets only idle CPU time, and copies one stream. The others are restricted to the source region, because
+//! their compaction and moves would wait for it, and because the baseline has no live mirror.
 
 use std::time::{Duration, Instant};
 
@@ -89,10 +89,10 @@ pub async fn measure(
     if !TmpfsDir::has_room() {
         return Err(BenchError::other("the joining region does not fit in memory: free 4 GiB in /dev/shm"));
     }
-    let _memory_dir = TmpfsDir::create_and_symlink_into(bench.cluster_dir)
+    let memory_dir = TmpfsDir::create_and_symlink_into(bench.cluster_dir)
         .map_err(wrap_io_error("create a node's directory in memory"))?;
     let binary = bench.binaries.meridian_path();
-    let tiering_settings = create_directory_bucket(&bench.cluster_dir.join("bucket"))?;
+    let tiering_settings = create_directory_bucket(&memory_dir.path().join("bucket"))?;
     // Frequent checks start all kinds of work at nearly the same time.
     let [idle_settings, scrubbing_settings] = ["scrub_bytes_per_second = '0B'", "scrub_every = '1s'"].map(|scrub| {
         format!("{tiering_settings}[storage]\nfile_bytes = '{VOLUME_FILE_BYTES}B'\nretention_check_every = '1s'\n{scrub}\n")

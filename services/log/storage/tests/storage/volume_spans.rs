@@ -266,4 +266,6 @@ fn scan_skips_large_payloads() {
     read_bytes.0.store(0, Ordering::Relaxed);
     assert_eq!(volume.reader().scan(file).unwrap().unwrap(), parse_whole_file(&disk, &volume, file));
     assert!(read_bytes.0.load(Ordering::Relaxed) < written_bytes as usize / 5);
+    assert_eq!(volume.reader().scan_up_to(file, 15).unwrap(), volume.reader().scan(file).unwrap());
+    assert_eq!(volume.reader().scan_up_to(file, 14).unwrap(), None, "a partial scan is not returned");
 }

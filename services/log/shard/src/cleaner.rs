@@ -581,11 +581,12 @@ impl VolumeCleaner {
     /// compacted now.
     fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
-        let scan = self.file_scans.take(volume, file, &self.files_to_compact);
+        let is_urgent = self.is_urgent();
+        let scan = self.file_scans.take(volume, file, &self.files_to_compact, is_urgent);
         // Scanning the file is CPU-intensive, so run it at low priority unless publishes need the space.
         let scan_result = thread::scope(|scope| {
             let scan_thread = scope.spawn(|| {
-                if !self.is_urgent() {
+                if !is_urgent {
                     lower_thread_priority();
                 }
                 self.plan_compaction(file, scan)

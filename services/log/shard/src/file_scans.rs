@@ -18,14 +18,22 @@ pub(crate) struct FileScans(HashMap<u64, Option<ScannedFile>>);
 
 impl FileScans {
     /// Scans the files of `queue` from `file` on, unless that file was scanned ahead. Returns its scan, if that is complete.
-    pub fn take(&mut self, volume: &VolumeReader, file: u64, queue: &[u64]) -> Option<ScannedFile> {
+    pub fn take(
+        &mut self,
+        volume: &VolumeReader,
+        file: u64,
+        queue: &[u64],
+        is_urgent: bool,
+    ) -> Option<ScannedFile> {
         let files: Vec<u64> =
             queue.iter().copied().skip_while(|other| *other != file).take(MAX_CONCURRENT_SCANS).collect();
         if !self.0.contains_key(&file) && files.len() > 1 {
             thread::scope(|scope| {
                 let spawn_scan = |file: u64| {
                     let scan = move || {
-                        lower_thread_priority();
+                        if !is_urgent {
+                            lower_thread_priority();
+                        }
                         volume.scan_up_to(file, MAX_ENTRIES_SCANNED_AHEAD).ok().flatten()
                     };
                     Some((

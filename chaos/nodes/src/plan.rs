@@ -2,6 +2,7 @@
 
 pub mod balancing;
 pub mod conversions;
+mod durability;
 pub mod features;
 pub mod moves;
 pub mod storage;
@@ -71,6 +72,9 @@ pub struct Plan {
     pub moves: Vec<moves::StreamMove>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub features: Option<features::FeatureOptions>,
+    /// Omits the label of [`Workload::Durability`], which must then fail. A seed never sets it.
+    #[serde(default)]
+    pub omits_timeout_label: bool,
     /// A plan without workloads measures the idle cluster.
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
@@ -93,6 +97,7 @@ pub enum Workload {
     Conversion,
     Restriction,
     Idempotency,
+    Durability,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,7 +159,8 @@ pub enum Action {
     Failback,
     /// Repeatedly cuts the nodes off from the other region, or from all other nodes.
     FlapLinks,
-    /// Stops the region for good, unless it is the home of a tenant that is out of sync.
+    /// Stops the region for good, unless it is the home of a tenant that is out of sync. Without `survives`, the
+    /// region first runs for `for_ms` while its packets reach no other region.
     LoseRegion,
     SurviveRegion,
     SurviveNone,
@@ -168,7 +174,7 @@ impl Action {
         Self::LoseResponses, Self::SlowLinks, Self::ResetConnections, Self::ClockJump, Self::FullDisk, Self::Corrupt,
         Self::AddPartitions, Self::PlannedFailover, Self::ForcedFailover, Self::PauseLink, Self::LimitLink,
     ];
-    /// The actions that only surviving plans have.
+    /// The actions that only surviving plans have. [`Workload::Durability`] also uses `LoseRegion`.
     const SURVIVAL: [Self; 6] = [
         Self::MoveTenant,
         Self::Failback,
@@ -259,10 +265,14 @@ impl Plan {
             conversions: None,
             moves: Vec::new(),
             features: None,
+            omits_timeout_label: false,
             mutant: None,
         };
         if let Some(zoned) = ZoneOptions::pick_plan(&plan) {
             return zoned;
+        }
+        if plan.is_durability_seed() {
+            return plan.with_durability(random);
         }
         if matches!(regions, 2 | 3) && random.random_bool(0.1) {
             plan.workloads.push((Workload::Regions, StreamKind::Regional));
@@ -486,6 +496,7 @@ impl Plan {
             return Err("the Compaction workload runs at most once".into());
         }
         self.validate_conversions()?;
+        self.validate_durability()?;
         self.validate_moves()?;
         self.validate_survival()?;
         self.storage.validate(self)?;
@@ -553,6 +564,7 @@ impl fmt::Display for Plan {
             (self.survives, "survives"),
             (self.balancing, "balancing"),
             (self.has_only_moves(), "only moves"),
+            (self.omits_timeout_label, "no timeout label"),
         ];
         options
             .into_iter()

@@ -105,12 +105,19 @@ async fn operate_until_success(cluster: &Cluster, step: &Step, args: &str) {
 
 async fn lose_region(cluster: &Cluster, step: &Step) {
     let (region, is_silent) = (&step.region, rand::random_bool(0.5));
+    if !cluster.plan.survives {
+        // The cut is permanent, so that no buffered packet delivers an event after the loss.
+        let from = cluster.hosts(|node| node.region == step.region);
+        let to = cluster.hosts(|node| node.region != step.region);
+        inject(Fault::Network(Impairment { from, to, added_latency: None }, Duration::MAX));
+        sleep(Duration::from_millis(step.for_ms)).await;
+    }
     for node in cluster.nodes_in(region) {
         node.holds.update(|holds| holds + 1);
         node.was_told_to_stop.set(true);
         if is_silent { inject(Fault::PowerLoss(node.host)) } else { node.kill() }
     }
-    if is_only_copy(cluster, region, &step.other_region).await {
+    if cluster.plan.survives && is_only_copy(cluster, region, &step.other_region).await {
         cluster.add_to_timeline(format_args!("{region} returns, because no other region is in sync"));
         cluster.nodes_in(region).for_each(|node| node.holds.update(|holds| holds - 1));
     } else {

@@ -6,6 +6,11 @@ use serde::{Deserialize, Serialize};
 pub enum Invariant {
     /// An acknowledged event is readable in every region, unless it was deleted on request.
     AcknowledgedEventsSurvive,
+    /// With `--min-regions 2` and `meridian.on-regions-timeout=fail`, an acknowledged event is stored in two regions, and
+    /// survives the permanent loss of its origin.
+    AcknowledgedEventsAreInTwoRegions,
+    /// With those settings, a publish that too few regions store in time gets an error that clients retry.
+    TimeoutsAreRetriable,
     /// Under `--survive region`, an event that any reader has received stays at its position. So does one that a
     /// surviving replica has served before a shard restore.
     ReceivedEventsSurvive,

@@ -376,6 +376,37 @@ fn features_report_compacted_and_expired_jobs() {
 }
 
 #[test]
+fn features_keep_acknowledged_events_of_a_lost_region_only_with_the_timeout_label() {
+    next_seed_reaches(
+        "2000000",
+        &["3 x 1", "Durability"],
+        &[
+            "durability: Kafka write acknowledged",
+            "durability: checked after a region's loss",
+            "durability: retry deduplicated",
+            "kafka: ProduceRequest retried",
+        ],
+    );
+
+    let plan = serde_json::json!({
+        "seed": 0, "regions": 3, "nodes_per_region": 1, "shards_per_region": 1, "round_trip_ms": 80,
+        "resolution_ms": 10, "min_regions": 2, "witness": false, "authentication": false,
+        "automatic_failover": false, "omits_timeout_label": true, "workloads": [["Durability", "Regional"]],
+        "steps": [{
+            "at_ms": 3000, "for_ms": 6000, "after_confirmation": false,
+            "action": "LoseRegion", "region": "us", "other_region": "eu",
+        }],
+    });
+    let directory = meridian_sim_hosts::create_run_directory().unwrap();
+    let file = directory.path().join("plan.json");
+    std::fs::write(&file, plan.to_string()).unwrap();
+    let output = simulator(&["replay", file.to_str().unwrap()], 1);
+    for expected in ["AcknowledgedEventsAreInTwoRegions: no surviving region", "us-grpc", "us-kafka-acks=1"] {
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+#[test]
 fn features_with_a_deliberate_bug_are_caught() {
     for (mutant, invariant) in [
         ("ReusedKeyAccepted", "AcknowledgedEventsSurvive"),

@@ -21,6 +21,7 @@ pub struct IdempotentProducer<'a> {
     id: i64,
     epoch: i16,
     next_sequence: i32,
+    acks: i16,
 }
 
 impl<'a> IdempotentProducer<'a> {
@@ -34,7 +35,13 @@ impl<'a> IdempotentProducer<'a> {
             id: response.producer_id.0,
             epoch: response.producer_epoch,
             next_sequence: 0,
+            acks: -1,
         })
+    }
+
+    /// Replaces the default of -1, which means `acks=all`.
+    pub fn with_acks(self, acks: i16) -> Self {
+        Self { acks, ..self }
     }
 
     /// Retries the same batch until it is acknowledged, or fails with an error that is not retriable.
@@ -54,7 +61,7 @@ impl<'a> IdempotentProducer<'a> {
             .with_name(self.partition.topic_name())
             .with_partition_data(vec![data]);
         let request = ProduceRequest::default()
-            .with_acks(-1)
+            .with_acks(self.acks)
             .with_timeout_ms(PRODUCE_TIMEOUT_MS)
             .with_topic_data(vec![topic]);
         loop {

@@ -67,7 +67,10 @@ impl Plan {
     pub(super) fn validate_survival(&self) -> Result<(), &'static str> {
         if !self.survives {
             let needs_setting = |step: &Step| {
-                step.round > 0 || step.during_takeover || Action::SURVIVAL.contains(&step.action)
+                let is_exempt = step.action == LoseRegion && self.runs(Workload::Durability);
+                step.round > 0
+                    || step.during_takeover
+                    || (Action::SURVIVAL.contains(&step.action) && !is_exempt)
             };
             return match self.steps.iter().any(needs_setting) {
                 true => Err("a step has a round, trigger or action that requires `survives`"),

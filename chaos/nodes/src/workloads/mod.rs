@@ -9,6 +9,7 @@ mod conversion;
 mod deletion;
 pub mod disks;
 mod dry_runs;
+mod durability;
 mod error_texts;
 mod events;
 mod filter_failures;
@@ -42,6 +43,7 @@ pub async fn run(workload: Workload, context: &Context) -> Result<Vec<Violation>
         Workload::Conversion => Box::pin(conversion::run(context)).await,
         Workload::Restriction => Box::pin(restriction::run(context)).await,
         Workload::Idempotency => Box::pin(idempotency::run(context)).await,
+        Workload::Durability => Box::pin(durability::run(context)).await,
         Workload::DryRuns => Box::pin(dry_runs::run(context)).await,
         Workload::ErrorTexts => {
             Box::pin(at_risk::with_sole_copy_check(context, Box::pin(error_texts::run(context)))).await

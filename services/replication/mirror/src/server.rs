@@ -82,6 +82,9 @@ pub trait RegionPeers: Send + Sync + 'static {
     /// Whether `region` may store the shard. False if this node does not know the region or the shard.
     fn may_send(&self, region: &RegionName, shard: ShardId) -> bool;
 
+    /// Whether `region` is still joining, so that no acknowledgement waits for it.
+    fn is_joining(&self, region: &RegionName) -> bool;
+
     /// Returns the limit on the history that `region` copies, if it has one.
     fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit>;
 
@@ -600,7 +603,8 @@ impl FeedSession {
             self.cached_read_results.push_back((input, Some(reservation)));
             return;
         }
-        let is_background = self.feed.priority_of(shard) != Priority::High;
+        let is_background =
+            self.feed.priority_of(shard) != Priority::High && self.region_peers.is_joining(&self.peer_region);
         self.spawn_read(copies * MAX_READ_BYTES, is_background, move |reader| {
             let frames =
                 reader.read_applied_frames(shard, from_seq, max_bytes).map_err(|error| error.to_string());

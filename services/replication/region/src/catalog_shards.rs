@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_metadata::CatalogHandle;
+use meridian_metadata::catalog::RegionState;
 use meridian_mirror::HistoryLimit;
 use meridian_types::{Incarnation, NodeId, Origin, RegionName, Seq, ShardId};
 
@@ -39,6 +40,10 @@ impl ShardCatalog for CatalogBackedShardCatalog {
     fn may_store(&self, region: &RegionName, shard: ShardId) -> bool {
         let state = self.catalog.state();
         state.region_by_name(region).is_some_and(|region| state.may_store_shard(region.id, shard.no))
+    }
+
+    fn is_joining(&self, region: &RegionName) -> bool {
+        self.catalog.state().region_by_name(region).is_some_and(|region| region.state == RegionState::Joining)
     }
 
     fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit> {

@@ -83,7 +83,8 @@ impl FollowerFeed {
             let (epoch, committed_seq) = (self.epoch, progress.committed_seq);
             let message = if progress.appended_seq > self.last_sent_seq {
                 // A commit that has not advanced may be waiting for this follower.
-                let is_awaited = committed_seq < progress.appended_seq && committed_seq == sent_committed_seq;
+                let is_awaited = committed_seq < progress.appended_seq
+                    && (committed_seq == sent_committed_seq || committed_seq <= self.last_sent_seq);
                 let frames = match self.read_next_frames(is_awaited).await {
                     Ok(frames) => frames,
                     Err(error) => {

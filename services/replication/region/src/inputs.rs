@@ -53,6 +53,9 @@ pub trait ShardCatalog: Send + Sync + 'static {
     /// Whether `region` may store the shard. False for an unknown region or shard set.
     fn may_store(&self, region: &RegionName, shard: ShardId) -> bool;
 
+    /// Whether `region` is still copying the other regions' events.
+    fn is_joining(&self, region: &RegionName) -> bool;
+
     /// Returns the limit on the history that `region` copies, if it has one.
     fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit>;
 

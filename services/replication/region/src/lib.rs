@@ -40,6 +40,7 @@ mod log_copies;
 mod majority_starts;
 mod membership;
 mod mirror_floor;
+mod mirror_peers;
 mod mirror_repair;
 mod mirror_rewind;
 mod operator_changes;

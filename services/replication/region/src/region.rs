@@ -8,8 +8,8 @@ use meridian_metadata::catalog::{Catalog, has_applied_recovery_targets};
 use meridian_metadata::placement::{Placement, ShardRow, majority_size};
 use meridian_metadata::{QuorumStatus, RaftGroupHandle, RaftStatus};
 use meridian_mirror::{
-    BandwidthDemand, Dialer, DurableMark, DurableMarks, KnownSchemas, Links, NodeIdentity, PeerHello,
-    PeerValidator, RegionPeers, SourceNode,
+    BandwidthDemand, Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator,
+    SourceNode,
 };
 use meridian_schema_store::SchemaStore;
 use meridian_shard::{
@@ -71,7 +71,7 @@ pub(crate) struct RegionInner {
     pub shard_host: OnceLock<Arc<ShardHost>>,
     /// A weak reference, because the links own a handle to this region, which they use to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
-    mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
+    pub mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
     pub replica_lag: crate::replica_lag::ReplicaLag,
@@ -353,7 +353,7 @@ impl Region {
     }
 
     /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
-    fn is_responsive(&self, node: NodeId) -> bool {
+    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
         self.heartbeat_age(node)
             .is_some_and(|age| age < MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval)
     }
@@ -665,7 +665,11 @@ impl RegionInner {
     }
 }
 
-fn durable_mark_to_wire(shard: ShardId, region: &RegionName, wire_mark: DurableMark) -> v1::word::Word {
+pub(crate) fn durable_mark_to_wire(
+    shard: ShardId,
+    region: &RegionName,
+    wire_mark: DurableMark,
+) -> v1::word::Word {
     let wire_mark = v1::DurableMark {
         shard: Some(shard.into()),
         seq: wire_mark.seq.0,
@@ -675,44 +679,6 @@ fn durable_mark_to_wire(shard: ShardId, region: &RegionName, wire_mark: DurableM
         leader_epoch: wire_mark.incarnation_and_epoch.1.0,
     };
     v1::word::Word::Durable(v1::RegionDurable { region: region.to_string(), mark: Some(wire_mark) })
-}
-
-impl RegionPeers for Region {
-    fn schemas(&self) -> Option<Arc<dyn KnownSchemas>> {
-        Some(self.0.mirrored_schemas.get()?.clone())
-    }
-
-    fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
-        self.0.broadcast(&durable_mark_to_wire(shard, region, mark));
-    }
-
-    fn is_placed_elsewhere(&self, shard: ShardId) -> bool {
-        let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
-        state.shard(shard).is_some_and(|row| !row.is_voter(local_node) && row.learner != Some(local_node))
-    }
-
-    fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
-        let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
-        let mut other_voters = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
-        other_voters.retain(|node| *node != local_node);
-        // Omit unresponsive nodes, so that links from other regions do not dial them, unless no replica is responsive.
-        if other_voters.iter().any(|node| self.is_responsive(*node)) {
-            other_voters.retain(|node| self.is_responsive(*node));
-        }
-        other_voters
-    }
-
-    fn is_up_to_date(&self, shard: ShardId) -> bool {
-        self.has_all_acked_frames(shard)
-    }
-
-    fn may_send(&self, region: &RegionName, shard: ShardId) -> bool {
-        self.0.shard_catalog.may_store(region, shard)
-    }
-
-    fn history_limit(&self, region: &RegionName) -> Option<meridian_mirror::HistoryLimit> {
-        self.0.shard_catalog.history_limit(region)
-    }
 }
 
 /// The transport for replica messages. The reference is weak, because the region owns the shards, which own this

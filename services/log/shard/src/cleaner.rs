@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use meridian_storage::compaction::{CompactionError, FileCompactionPlan};
 use meridian_storage::index::{DeadBytes, Index, IndexError, LaneKeys, LaneState};
 use meridian_storage::{
-    BackgroundStep, FrameLocation, ScannedFile, VolumeEntry, WriterHandle, lower_thread_priority,
+    BackgroundStep, FrameLocation, ScannedEntry, ScannedFile, VolumeEntry, WriterHandle,
+    lower_thread_priority,
 };
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
@@ -282,8 +283,14 @@ impl VolumeCleaner {
     ///
     /// If space is low, the next compaction waits until this one's files are removed. A short scan interval would then
     /// free only a file or two per wait, so the pass may compact for a whole grace period.
-    pub fn compaction_time_limit(&self, scan_delay: Duration) -> Duration {
-        if self.is_urgent() { scan_delay.max(self.config.file_removal_grace_period) } else { scan_delay }
+    pub fn compaction_time_limit(&self, scan_delay: Duration, is_pass_requested: bool) -> Duration {
+        if self.is_urgent() {
+            scan_delay.max(self.config.file_removal_grace_period)
+        } else if is_pass_requested || is_nearly_full(&self.writer) {
+            self.config.lane_scan_interval
+        } else {
+            scan_delay
+        }
     }
 
     /// Returns the delay before the next scan, given that the last one took `elapsed`.
@@ -328,6 +335,9 @@ impl VolumeCleaner {
                 .get(&file)
                 .map_or(min_backoff, |(_, previous_backoff)| max_backoff.min(*previous_backoff * 2));
             self.compaction_retries_by_file.insert(file, (Instant::now() + backoff, backoff));
+        }
+        if matches!(&result, Err(CompactionError::Volume(error)) if !error.is_transient()) {
+            self.reader.quarantine().add_damaged_file(self.reader.index(), file)?;
         }
         Ok(CleanupReport { compacted_file_count: u64::from(result?.is_some()), ..CleanupReport::default() })
     }
@@ -573,7 +583,15 @@ impl VolumeCleaner {
         scan: Option<ScannedFile>,
     ) -> Result<Option<FileCompactionPlan>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
-        let Some(scanned_file) = scan.or_else(|| volume.scan(file).ok()?) else { return Ok(None) };
+        let Some(mut scanned_file) = scan.or_else(|| volume.scan(file).ok()?) else { return Ok(None) };
+        // A scan skips large payloads. Leave a frame that is known to be damaged to its repair.
+        for entry in scanned_file.rounds.iter_mut().flat_map(|round| &mut round.entries) {
+            if let ScannedEntry::Frame { header, is_intact, .. } = entry {
+                let first_damaged =
+                    self.reader.quarantine().first_damaged_seq_from(header.shard_id(), header.seq);
+                *is_intact &= first_damaged != Some(header.seq);
+            }
+        }
         FileCompactionPlan::plan(&scanned_file, &self.writer.log_ends(), index, volume)
     }
 
@@ -691,7 +709,8 @@ impl VolumeCleaner {
     /// Deletes the released volume files whose readers have had time to finish.
     pub fn remove_due_files(&mut self) -> Result<(), IndexError> {
         let (now, mut grace_period) = (Instant::now(), self.config.file_removal_grace_period);
-        if self.is_space_low || is_nearly_full(&self.writer) {
+        let needs_space = self.is_space_low || is_nearly_full(&self.writer);
+        if needs_space {
             grace_period /= URGENT_GRACE_PERIOD_DIVISOR;
         }
         for (file, _) in
@@ -702,8 +721,10 @@ impl VolumeCleaner {
                 tracing::warn!(file, %error, "failed to delete a volume file; will retry at the next start");
             }
             self.reader.index().remove_dead_bytes_row(file)?;
-            let step = BackgroundStep::MustKeepUp(self.writer.file_bytes());
-            self.reader.volume().scheduler().sleep_after(step, start);
+            if !needs_space {
+                let step = BackgroundStep::MustKeepUp(self.writer.file_bytes());
+                self.reader.volume().scheduler().sleep_after(step, start);
+            }
         }
         Ok(())
     }

@@ -591,10 +591,14 @@ impl ShardHost {
         }
         // Flush the index first, because a file may be compacted only after its frames are durably indexed.
         self.flush_index().await;
-        let (compaction_start, time_limit) =
-            (Instant::now(), cleaner.lock().compaction_time_limit(*scan_delay));
+        let compaction_start = Instant::now();
         for file in due_files {
-            if compaction_start.elapsed() > time_limit {
+            // Polling consumes the request, so repeat it.
+            let request = futures::FutureExt::now_or_never(self.cleanup_trigger.notified());
+            let is_pass_requested = request.inspect(|()| self.trigger_cleanup()).is_some();
+            if compaction_start.elapsed()
+                > cleaner.lock().compaction_time_limit(*scan_delay, is_pass_requested)
+            {
                 break;
             }
             let compact = move |cleaner: &mut VolumeCleaner| {

@@ -216,7 +216,6 @@ impl ShardPass {
                 volume.scheduler().sleep_after(BackgroundStep::MustKeepUp(step_bytes), step_start);
                 (step_start, step_bytes) = (Instant::now(), 0);
             }
-            step_bytes += u64::from(row.location.len);
             let lane = &mut self.lanes[lane_index];
             lane.next_offset = row.next_offset();
             self.last_file_number = row.location.file_number;
@@ -234,6 +233,7 @@ impl ShardPass {
             let frame = volume.read_expected_frame(row.location, shard, row.seq);
             let frame = reader.quarantine_on_error(shard, row.seq, frame).map_err(ReadError::from)?;
             read_bytes += frame.encoded_len();
+            step_bytes += frame.encoded_len() as u64;
             if let Some(replacement) = lane.compact_frame(&frame, survivor_count)? {
                 self.removed_bytes +=
                     u64::from(frame.header.payload_len.saturating_sub(replacement.header.payload_len));

@@ -209,7 +209,9 @@ impl FileRetirer {
                     return Ok(false);
                 };
                 index.apply_compaction(step.shard, &step.into_result(&locations), self.clock.now())?;
-                volume.scheduler().sleep_after(BackgroundStep::CanWait, start);
+                volume
+                    .scheduler()
+                    .sleep_after(BackgroundStep::MustKeepUp(MAX_MOVED_BYTES_PER_WRITE as u64), start);
             }
         }
         Ok(true)

@@ -9,6 +9,7 @@ use meridian_storage::volume::volume_file_name;
 use meridian_storage::{BLOCK_BYTES, Frame, FrameLocation, StateRow};
 use meridian_types::{Lane, Offset, Seq, SystemClock, TenantId, Timestamp};
 
+use crate::cleaner::clean_until;
 use crate::node::{
     LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
 };
@@ -46,9 +47,13 @@ async fn read_frames(process: &NodeProcess, first_seq: u64) -> Vec<Frame> {
 }
 
 async fn write_log(process: &NodeProcess) -> Vec<Frame> {
+    write_log_with_event_size(process, 5_000).await
+}
+
+async fn write_log_with_event_size(process: &NodeProcess, event_bytes: usize) -> Vec<Frame> {
     let shard = process.host.get(local_shard(0)).unwrap();
     for sequence in 0..LOG_LEN as i32 - 1 {
-        shard.publish(build_publish(partition_in_shard(0), sequence, 1, 5_000)).await.unwrap();
+        shard.publish(build_publish(partition_in_shard(0), sequence, 1, event_bytes)).await.unwrap();
     }
     let log = read_frames(process, 1).await;
     process.host.flush_index().await;
@@ -159,6 +164,24 @@ fn finds_repairs_and_retires_each_kind_of_damage() {
         });
         assert_restarts_cleanly(&mut node, &log);
     }
+}
+
+#[test]
+fn compaction_reports_damage_in_a_live_payload_that_its_scan_skipped() {
+    let mut node = SimNode { file_bytes: 2 << 20, ..SimNode::new(6) };
+    let log = run_process(&mut node, async |node, process| {
+        let log = write_log_with_event_size(process, 300_000).await;
+        assert_eq!(location_of(process, 2).file_number, location_of(process, 5).file_number);
+        flip_bit(node, location_of(process, 5), 100_000);
+        let lane = Lane { stream: STREAM, partition: partition_in_shard(0), origin: LOCAL_ORIGIN };
+        process.index.trim(lane, Offset(2), Timestamp(1)).unwrap();
+        let is_reported =
+            |process: &NodeProcess| process.host.reader().quarantine().damaged_file_count() == 1;
+        clean_until(process, Arc::new(|_| None), is_reported).await;
+        repair_and_retire(process, &log).await;
+        log
+    });
+    assert_restarts_cleanly(&mut node, &log[3..]);
 }
 
 #[test]

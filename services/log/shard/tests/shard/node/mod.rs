@@ -50,6 +50,7 @@ pub struct SimNode {
     pub writer_idle_delay: Duration,
     /// Disk space that the volume keeps free.
     pub reserve_bytes: u64,
+    pub file_bytes: u64,
     /// Numbers of the shards that the node must not store any more.
     pub erased_shards: Arc<Mutex<Vec<ShardNo>>>,
     /// Whether shards replay whole frames from the disk, instead of the prefixes that recovery kept.
@@ -89,6 +90,7 @@ impl SimNode {
             applied_mark_delay: Duration::from_secs(3600),
             writer_idle_delay: Duration::from_millis(1),
             reserve_bytes: VOLUME_CONFIG.disk_reserve_bytes,
+            file_bytes: VOLUME_CONFIG.file_bytes,
             erased_shards: Arc::default(),
             replays_whole_frames: false,
         }
@@ -100,7 +102,11 @@ impl SimNode {
         let index = Arc::new(Index::open(self.kv.clone()).expect("an index"));
         let applied_seq_of =
             |shard| index.last_applied_frame(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
-        let config = VolumeConfig { disk_reserve_bytes: self.reserve_bytes, ..VOLUME_CONFIG };
+        let config = VolumeConfig {
+            disk_reserve_bytes: self.reserve_bytes,
+            file_bytes: self.file_bytes,
+            ..VOLUME_CONFIG
+        };
         let (volume, mut recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq_of)
         {
             Ok(open_result) => open_result,

@@ -8,15 +8,15 @@ use meridian_metadata::catalog::{Catalog, has_applied_recovery_targets};
 use meridian_metadata::placement::{Placement, ShardRow, majority_size};
 use meridian_metadata::{QuorumStatus, RaftGroupHandle, RaftStatus};
 use meridian_mirror::{
-    BandwidthDemand, Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator,
-    SourceNode,
+    BandwidthDemand, Dialer, DurableMark, DurableMarks, KnownSchemas, Links, NodeIdentity, PeerHello,
+    PeerValidator, RegionPeers, SourceNode,
 };
 use meridian_schema_store::SchemaStore;
 use meridian_shard::{
     PeerTransport, PublishAck, PublishError, PublishRejection, ReplicaMessage, ShardHandle, ShardHost,
     ShardPublishRequest,
 };
-use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, Seq, ShardId};
+use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, ShardId};
 use meridian_wire::{ApiError, v1};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -26,13 +26,14 @@ use tonic::Extensions;
 
 use crate::config::RegionConfig;
 use crate::convert::{publish_to_wire, replica_message_to_wire};
-use crate::feeds::{FollowerFeed, FollowerFeeds};
+use crate::feeds::FollowerFeeds;
 use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
 use crate::initial_members::MembersAtStartup;
 use crate::inputs::{AgentEvent, ClusterAccess, RewindRequest, ShardCatalog};
 use crate::past_shards::ReplicatedPastShards;
 use crate::peer_connection::{PeerConnection, PeerConnector, PeerEvent};
+use crate::replica_transport::ReplicaMessageSender;
 use crate::schemas::MirroredSchemas;
 use crate::stop_states::StopStates;
 
@@ -71,7 +72,7 @@ pub(crate) struct RegionInner {
     pub shard_host: OnceLock<Arc<ShardHost>>,
     /// A weak reference, because the links own a handle to this region, which they use to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
-    pub mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
+    mirrored_schemas: OnceLock<Arc<MirroredSchemas>>,
     pub pending_forwards: PendingForwards,
     pub stop_states: StopStates,
     pub replica_lag: crate::replica_lag::ReplicaLag,
@@ -86,7 +87,7 @@ pub(crate) struct RegionInner {
     pub shutdown_token: CancellationToken,
     connector: OnceLock<PeerConnector>,
     connections: RwLock<BTreeMap<NodeId, Arc<PeerConnection>>>,
-    follower_feeds: FollowerFeeds,
+    pub follower_feeds: FollowerFeeds,
     pub(crate) peer_status_by_node: RwLock<BTreeMap<NodeId, PeerStatus>>,
     pub inbound_grpc_stream_counts: OpenGrpcStreamCounts,
     pub members_at_startup: Mutex<MembersAtStartup>,
@@ -353,7 +354,7 @@ impl Region {
     }
 
     /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
-    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
+    fn is_responsive(&self, node: NodeId) -> bool {
         self.heartbeat_age(node)
             .is_some_and(|age| age < MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval)
     }
@@ -665,11 +666,7 @@ impl RegionInner {
     }
 }
 
-pub(crate) fn durable_mark_to_wire(
-    shard: ShardId,
-    region: &RegionName,
-    wire_mark: DurableMark,
-) -> v1::word::Word {
+fn durable_mark_to_wire(shard: ShardId, region: &RegionName, wire_mark: DurableMark) -> v1::word::Word {
     let wire_mark = v1::DurableMark {
         shard: Some(shard.into()),
         seq: wire_mark.seq.0,
@@ -681,42 +678,45 @@ pub(crate) fn durable_mark_to_wire(
     v1::word::Word::Durable(v1::RegionDurable { region: region.to_string(), mark: Some(wire_mark) })
 }
 
-/// The transport for replica messages. The reference is weak, because the region owns the shards, which own this
-/// sender.
-struct ReplicaMessageSender(Weak<RegionInner>);
-
-impl PeerTransport for ReplicaMessageSender {
-    fn send(&self, shard: ShardId, target_node: NodeId, message: ReplicaMessage) {
-        if let Some(inner) = self.0.upgrade()
-            && let Some(payload) = replica_message_to_wire(shard, &message).word
-        {
-            inner.send(target_node, payload);
-        }
+impl RegionPeers for Region {
+    fn schemas(&self) -> Option<Arc<dyn KnownSchemas>> {
+        Some(self.0.mirrored_schemas.get()?.clone())
     }
 
-    fn start_feeding(&self, shard: ShardId, target_node: NodeId, epoch: LeaderEpoch, last_sent_seq: Seq) {
-        let Some(inner) = self.0.upgrade() else { return };
-        let Some(host) = inner.shard_host.get() else { return };
-        if let (Some(connection), Some(handle)) = (inner.connection(target_node), host.get(shard)) {
-            inner.follower_feeds.start(
-                target_node,
-                FollowerFeed {
-                    shard: handle,
-                    reader: host.reader(),
-                    catalog: inner.cluster.get().map(|cluster| cluster.catalog.clone()),
-                    region: host.local_origin().region,
-                    connection,
-                    epoch,
-                    last_sent_seq,
-                },
-            );
-        }
+    fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
+        self.0.broadcast(&durable_mark_to_wire(shard, region, mark));
     }
 
-    fn stop_feeding(&self, shard: ShardId) {
-        if let Some(inner) = self.0.upgrade() {
-            inner.follower_feeds.stop(shard);
+    fn is_placed_elsewhere(&self, shard: ShardId) -> bool {
+        let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
+        state.shard(shard).is_some_and(|row| !row.is_voter(local_node) && row.learner != Some(local_node))
+    }
+
+    fn replica_nodes(&self, shard: ShardId) -> Vec<NodeId> {
+        let (state, local_node) = (self.0.placement.state(), self.0.identity.node);
+        let mut other_voters = state.shard(shard).map(|row| row.voters()).unwrap_or_default();
+        other_voters.retain(|node| *node != local_node);
+        // Omit unresponsive nodes, so that links from other regions do not dial them, unless no replica is responsive.
+        if other_voters.iter().any(|node| self.is_responsive(*node)) {
+            other_voters.retain(|node| self.is_responsive(*node));
         }
+        other_voters
+    }
+
+    fn is_up_to_date(&self, shard: ShardId) -> bool {
+        self.has_all_acked_frames(shard)
+    }
+
+    fn may_send(&self, region: &RegionName, shard: ShardId) -> bool {
+        self.0.shard_catalog.may_store(region, shard)
+    }
+
+    fn is_joining(&self, region: &RegionName) -> bool {
+        self.0.shard_catalog.is_joining(region)
+    }
+
+    fn history_limit(&self, region: &RegionName) -> Option<meridian_mirror::HistoryLimit> {
+        self.0.shard_catalog.history_limit(region)
     }
 }
 

@@ -110,7 +110,8 @@ async fn transaction_commits_a_batch_once_after_a_regions_timeout() {
         .with_v3_and_below_producer_id(producer)
         .with_v3_and_below_producer_epoch(epoch)
         .with_v3_and_below_topics(vec![partitions]);
-    client.call(3, add_partitions_request).await;
+    let added = client.call(3, add_partitions_request).await.results_by_topic_v3_and_below;
+    assert_eq!(added[0].results_by_partition[0].partition_error_code, 0);
     let batch = |sequence| set_transactional_flag(batch_of(&["x"], Some((producer.0, epoch, sequence))));
     assert_eq!(client.produce("a", batch(0), LONG_TIMEOUT_MS).await, Ok(0));
 
@@ -124,8 +125,12 @@ async fn transaction_commits_a_batch_once_after_a_regions_timeout() {
         .with_producer_id(producer)
         .with_producer_epoch(epoch)
         .with_committed(true);
-    wait_until("the commit is confirmed", async || client.call(3, commit.clone()).await.error_code == 0)
-        .await;
+    wait_until("the commit is confirmed", async || {
+        let error = ResponseError::try_from_code(client.call(3, commit.clone()).await.error_code);
+        assert!(error.is_none_or(|error| error.is_retriable()), "{error:?}");
+        error.is_none()
+    })
+    .await;
     // The two events, and the commit marker.
     wait_for_offset_range(&eu, "a", 0, 3).await;
 }

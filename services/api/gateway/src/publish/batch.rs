@@ -94,8 +94,8 @@ impl QueuedBatch {
     }
 
     /// Lets the batch be acknowledged before its failover domain has confirmed it. For transaction markers only.
-    pub fn skip_confirmation(&mut self) {
-        self.confirmed_regions = Some(Vec::new());
+    pub fn skip_confirmation(&mut self, gateway: &Gateway) {
+        self.confirmed_regions = Some(vec![gateway.local_node().region.to_string()]);
     }
 
     /// Returns the batch's memory reservation, for reuse in another attempt. Call this only after the shard has
@@ -660,6 +660,7 @@ impl Gateway {
             (result.as_ref().ok().map(|ack| self.frame_position(ack, sent.shard)), sent.min_regions);
         let mut published = self.build_publish_response(result, sent)?;
         if let (Some(regions), Some(first_position)) = (known_regions, &mut published.first) {
+            debug_assert!(!regions.is_empty(), "the region that acknowledged a batch stores it");
             first_position.regions.clone_from(regions);
             first_position.missing_regions = min_regions.saturating_sub(regions.len() as u32);
         } else if let (Some(frame), Some(first_position)) =

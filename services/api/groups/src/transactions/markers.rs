@@ -50,7 +50,7 @@ pub(super) async fn write_marker(
     loop {
         let batch = gateway.build_transaction_marker_batch(row, lane.partition, marker, ack_policy)?;
         let mut queued = gateway.enqueue_batch(batch).await?;
-        queued.skip_confirmation();
+        queued.skip_confirmation(gateway);
         let result = gateway.wait_for_ack(&mut queued).await?;
         let frame = result.as_ref().ok().map(|ack| gateway.frame_position(ack, queued.shard()));
         match gateway.finish_acknowledged_publish(&queued, result).await {

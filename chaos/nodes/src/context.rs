@@ -109,8 +109,9 @@ impl Context {
             StreamKind::Ordered => format!("--home {home} --order global"),
         };
         let tiering = plan.tiering.as_ref().map_or("", |options| options.stream_flag());
+        let label = if plan.timeout_label { "--label meridian.on-regions-timeout=fail" } else { "" };
         let args = format!(
-            "stream create {name} --partitions {partitions} --min-regions {} {kind} {tiering} {flags}",
+            "stream create {name} --partitions {partitions} --min-regions {} {kind} {tiering} {label} {flags}",
             plan.min_regions
         );
         self.command(home, &args).await?;

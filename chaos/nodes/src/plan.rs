@@ -72,9 +72,9 @@ pub struct Plan {
     pub moves: Vec<moves::StreamMove>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub features: Option<features::FeatureOptions>,
-    /// Omits the label of [`Workload::Durability`], which must then fail. A seed never sets it.
+    /// Whether the workloads' streams have the label `meridian.on-regions-timeout=fail`.
     #[serde(default)]
-    pub omits_timeout_label: bool,
+    pub timeout_label: bool,
     /// A plan without workloads measures the idle cluster.
     pub workloads: Vec<(Workload, StreamKind)>,
     pub steps: Vec<Step>,
@@ -265,7 +265,7 @@ impl Plan {
             conversions: None,
             moves: Vec::new(),
             features: None,
-            omits_timeout_label: false,
+            timeout_label: durability::has_timeout_label(seed),
             mutant: None,
         };
         if let Some(zoned) = ZoneOptions::pick_plan(&plan) {
@@ -564,7 +564,7 @@ impl fmt::Display for Plan {
             (self.survives, "survives"),
             (self.balancing, "balancing"),
             (self.has_only_moves(), "only moves"),
-            (self.omits_timeout_label, "no timeout label"),
+            (self.timeout_label, "timeout label"),
         ];
         options
             .into_iter()

@@ -391,7 +391,7 @@ fn features_keep_acknowledged_events_of_a_lost_region_only_with_the_timeout_labe
     let plan = serde_json::json!({
         "seed": 0, "regions": 3, "nodes_per_region": 1, "shards_per_region": 1, "round_trip_ms": 80,
         "resolution_ms": 10, "min_regions": 2, "witness": false, "authentication": false,
-        "automatic_failover": false, "omits_timeout_label": true, "workloads": [["Durability", "Regional"]],
+        "automatic_failover": false, "timeout_label": false, "workloads": [["Durability", "Regional"]],
         "steps": [{
             "at_ms": 3000, "for_ms": 6000, "after_confirmation": false,
             "action": "LoseRegion", "region": "us", "other_region": "eu",

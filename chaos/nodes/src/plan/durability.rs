@@ -8,8 +8,14 @@ use super::{Action, Plan, REGION_NAMES, Step, StreamKind, Workload, pick};
 /// Lower seeds do not run the workload, because tests depend on their plans.
 const FIRST_DURABILITY_SEED: u64 = 2_000_000;
 const SEEDS_PER_DURABILITY_PLAN: u64 = 19;
+const SEEDS_PER_LABELLED_PLAN: u64 = 4;
 /// Leaves time for the links to recover from the earlier faults, and for the retries to succeed.
 const LOSS_AT_MS: u64 = 18_000;
+
+/// Whether the other workloads of a seed run with the label too.
+pub(super) fn has_timeout_label(seed: u64) -> bool {
+    seed >= FIRST_DURABILITY_SEED && seed.is_multiple_of(SEEDS_PER_LABELLED_PLAN)
+}
 
 impl Plan {
     pub(super) fn is_durability_seed(&self) -> bool {
@@ -44,6 +50,7 @@ impl Plan {
         Self {
             resolution_ms: 10,
             min_regions: 2,
+            timeout_label: true,
             automatic_failover: false,
             workloads: vec![(Workload::Durability, StreamKind::Regional)],
             steps: vec![isolation, fault, loss],

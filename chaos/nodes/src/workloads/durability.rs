@@ -17,7 +17,6 @@ use crate::context::Context;
 use crate::kafka::{Client, IdempotentProducer, TopicPartition};
 use crate::violation::{Invariant, Violation};
 
-const LABEL_FLAG: &str = "--label meridian.on-regions-timeout=fail";
 /// Replaces the server's default of 30 s, which is longer than the plan's outages.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Each key has one event in flight, so that several batches wait for other regions at once.
@@ -26,8 +25,7 @@ const KEYS_PER_PUBLISHER: usize = 3;
 const READ_PERIOD: Duration = Duration::from_secs(10);
 
 pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
-    let flags = if context.cluster.plan.omits_timeout_label { "" } else { LABEL_FLAG };
-    let writer = &Writer::create_with(context, "durability", flags).await?;
+    let writer = &Writer::create(context, "durability").await?;
     let kafka_acknowledged = RefCell::new(Vec::new());
     let mut clients = Vec::new();
     for &region in context.regions() {

@@ -246,7 +246,7 @@ impl Storage {
             writer.clone(),
             node.clock.clone(),
             Arc::new(CatalogBackedPlacement(node.catalog.clone(), uncopied_events)),
-            node.region.replica_transport(),
+            meridian_region::replica_transport(&node.region),
             Arc::new(partition_count_of),
             Arc::new(is_erased),
             recovered,

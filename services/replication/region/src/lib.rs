@@ -104,6 +104,7 @@ pub use presence::NodeLiveness;
 pub use region::{LeaderLocation, Region};
 pub use region_restore::{RegionRestoreError, run_region_restores, seal_region};
 pub use replica_barrier::find_lagging_replicas;
+pub use replica_transport::replica_transport;
 pub use schemas::MirroredSchemas;
 pub use server::RegionServer;
 pub use shard_restore::{

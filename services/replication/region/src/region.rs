@@ -13,8 +13,7 @@ use meridian_mirror::{
 };
 use meridian_schema_store::SchemaStore;
 use meridian_shard::{
-    PeerTransport, PublishAck, PublishError, PublishRejection, ReplicaMessage, ShardHandle, ShardHost,
-    ShardPublishRequest,
+    PublishAck, PublishError, PublishRejection, ReplicaMessage, ShardHandle, ShardHost, ShardPublishRequest,
 };
 use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, ShardId};
 use meridian_wire::{ApiError, v1};
@@ -33,7 +32,6 @@ use crate::initial_members::MembersAtStartup;
 use crate::inputs::{AgentEvent, ClusterAccess, RewindRequest, ShardCatalog};
 use crate::past_shards::ReplicatedPastShards;
 use crate::peer_connection::{PeerConnection, PeerConnector, PeerEvent};
-use crate::replica_transport::ReplicaMessageSender;
 use crate::schemas::MirroredSchemas;
 use crate::stop_states::StopStates;
 
@@ -194,11 +192,6 @@ impl Region {
         });
         let _ = region.0.connector.set(PeerConnector { identity, dialer, peer_validator, on_event });
         (region, receiver)
-    }
-
-    /// Returns the transport that shards use to reach their other replicas.
-    pub fn replica_transport(&self) -> Arc<dyn PeerTransport> {
-        Arc::new(ReplicaMessageSender(Arc::downgrade(&self.0)))
     }
 
     /// Closes all connections and stops all feeds.

@@ -1,17 +1,21 @@
 //! Carries a shard's messages and frames to its other replicas.
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use meridian_shard::{PeerTransport, ReplicaMessage};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use crate::convert::replica_message_to_wire;
 use crate::feeds::FollowerFeed;
-use crate::region::RegionInner;
+use crate::region::{Region, RegionInner};
 
-/// The transport for replica messages. The reference is weak, because the region owns the shards, which own this
-/// sender.
-pub(crate) struct ReplicaMessageSender(pub Weak<RegionInner>);
+/// Returns the transport that shards use to reach their other replicas.
+pub fn replica_transport(region: &Region) -> Arc<dyn PeerTransport> {
+    Arc::new(ReplicaMessageSender(Arc::downgrade(&region.0)))
+}
+
+/// The reference is weak, because the region owns the shards, which own this sender.
+struct ReplicaMessageSender(Weak<RegionInner>);
 
 impl PeerTransport for ReplicaMessageSender {
     fn send(&self, shard: ShardId, target_node: NodeId, message: ReplicaMessage) {

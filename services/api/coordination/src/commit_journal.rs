@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use meridian_storage::StateRow;
-use meridian_types::{Seq, ShardId, StreamId, TenantId};
+use meridian_types::{Offset, Partition, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::Message as _;
 use meridian_wire::v1::{CommitPart, CommitRecord};
 
@@ -122,6 +122,16 @@ impl CommitJournal {
     /// Returns the settled positions of a group or, if `group` is empty, the settled events of the stream.
     pub fn settled(&self, stream: StreamId, group: &str) -> Option<&CommitPart> {
         self.settled.get(&(stream.0, group.to_owned()))
+    }
+
+    /// Returns an offset at or before the events of all pending commits in a partition, or `None` if it has none.
+    pub fn unsettled_start(&self, stream: StreamId, partition: Partition) -> Option<Offset> {
+        let mut parts = self.pending().flat_map(|commit| written_parts(&commit.record));
+        let is_pending =
+            parts.any(|part| part.stream_id == stream.0 && part.lanes.contains_key(&partition.0));
+        // A merged record has only the stable offset of its last commit, so the pending records give no bound.
+        let settled = self.settled(stream, "").and_then(|part| part.lanes.get(&partition.0));
+        is_pending.then(|| Offset(settled.map_or(0, |lane| lane.stable)))
     }
 
     pub fn into_settled(self) -> impl Iterator<Item = CommitPart> {

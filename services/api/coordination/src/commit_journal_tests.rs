@@ -62,6 +62,19 @@ fn incomplete_commit_holds_back_only_its_dependants() {
 }
 
 #[test]
+fn pending_commits_start_at_or_after_the_settled_stable_offset() {
+    let mut log = Log::default();
+    let start = |log: &Log, stream| log.journal().unsettled_start(StreamId(stream), Partition(0));
+    log.append(vec![wrote(1, 7, 2, 4)]);
+    log.append(vec![read(2, "group"), wrote(1, 7, 5, 9)]);
+    assert_eq!([start(&log, 1), start(&log, 2)], [Some(Offset(0)), None]);
+    log.settle(2, Verdict::Wait);
+    assert_eq!(start(&log, 1), Some(Offset(2)));
+    log.settle(2, Verdict::Keep);
+    assert_eq!(start(&log, 1), None);
+}
+
+#[test]
 fn settled_lane_lists_the_commits_behind_an_open_transaction() {
     let mut log = Log::default();
     for part in [wrote(1, 6, 0, 2), wrote(1, 7, 3, 6), wrote(1, 8, 0, 5), wrote(1, 7, 3, 9)] {

@@ -28,7 +28,7 @@ use crate::tiering::verify_regions;
 /// Long enough for a pass and a purge, if nothing prevents them.
 const COMPACTION_TIME: Duration = Duration::from_secs(5);
 
-fn compacted() -> v1::StreamSettings {
+pub fn compacted() -> v1::StreamSettings {
     v1::StreamSettings {
         partitions: 1,
         cleanup_policy: v1::CleanupPolicy::Compact.into(),

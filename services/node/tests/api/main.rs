@@ -12,6 +12,7 @@ mod billing;
 mod bootstrap;
 mod client_failover;
 mod client_tls;
+mod compacted_cuts;
 mod compaction;
 mod console;
 mod contracts;

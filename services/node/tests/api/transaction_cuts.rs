@@ -35,7 +35,7 @@ const ABORT_MARKER_KEY: &[u8] = &[0; 4];
 
 /// The contents of each shard. The requests share the shard of the debits.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shard {
+pub enum Shard {
     Journal,
     Group,
     Debits,
@@ -52,11 +52,11 @@ impl Shard {
 }
 
 /// Three home streams and a global group, in the regions us and eu.
-struct Bank {
+pub struct Bank {
     nodes: Vec<TestNode>,
     requests: &'static str,
     /// The debits and the credits.
-    outputs: [&'static str; 2],
+    pub outputs: [&'static str; 2],
     group: String,
     filler: StreamId,
 }
@@ -78,7 +78,7 @@ async fn create_stream_in(node: &TestNode, shard: Shard, prefix: &str, min_regio
 }
 
 impl Bank {
-    async fn start(home: &str, min_regions: u32, feature_level: Option<u32>) -> Self {
+    pub async fn start(home: &str, min_regions: u32, feature_level: Option<u32>) -> Self {
         Box::pin(Self::start_in(&["us", "eu"], home, min_regions, feature_level)).await
     }
 
@@ -107,11 +107,11 @@ impl Bank {
         bank
     }
 
-    fn us(&self) -> &TestNode {
+    pub fn us(&self) -> &TestNode {
         &self.nodes[0]
     }
 
-    fn eu(&self) -> &TestNode {
+    pub fn eu(&self) -> &TestNode {
         &self.nodes[1]
     }
 
@@ -161,7 +161,7 @@ impl Bank {
     }
 
     /// Commits three transfers in us, and pauses the link to eu when only `lagging` lacks the last two.
-    async fn commit_with_lag(&self, lagging: Shard, [first, second, third]: [i64; 3]) {
+    pub async fn commit_with_lag(&self, lagging: Shard, [first, second, third]: [i64; 3]) {
         let (us, eu) = (self.us(), self.eu());
         let mut producer = Producer::init(self, us, "processor").await;
         producer.transfer(first).await;
@@ -184,7 +184,7 @@ impl Bank {
         assert!(!self.is_filler_mirrored(lagging).await, "the backlog was mirrored too early");
     }
 
-    async fn force_failover(&self, from: &str, new_home: &TestNode, new_term: u32) {
+    pub async fn force_failover(&self, from: &str, new_home: &TestNode, new_term: u32) {
         let to = new_home.config.node.region.to_string();
         let request = v1::FailOverRegionRequest { from: from.into(), to, force: true, dry_run: false };
         let response = new_home.topology().fail_over_region(request).await.unwrap().into_inner();
@@ -224,7 +224,7 @@ impl Bank {
 
     /// Checks the cut of a move to eu, before and after the link resumes. `excluded` has the numbers that the producer's
     /// coordinator gave to the excluded commits.
-    async fn assert_cut(&self, last: i64, excluded: &[i32]) {
+    pub async fn assert_cut(&self, last: i64, excluded: &[i32]) {
         Box::pin(self.assert_transfers(self.eu(), last, "after the move")).await;
         resume(self.eu()).await;
         for stream in self.outputs {

@@ -165,7 +165,7 @@ pub(super) async fn cut_lost_commits(
             let settled = journal.settled(stream, "").and_then(|part| part.lanes.get(&lane.partition.0));
             let mut commits = settled.cloned().unwrap_or_default();
             // Other homes decided the transactions of earlier terms, whatever this journal says.
-            let stable = commits.stable.max(catalog.homes().journal_start(lane).0);
+            let stable = commits.stable.max(catalog.excludable_from(lane).0);
             commits.producer_ends.retain(|_, end| *end > stable);
             (commits.stable, commits.end) = (stable, lane_end.0);
             if stable < commits.end {
@@ -321,7 +321,7 @@ async fn transaction_cut(
     for StoredLaneExtent { lane, end_offset, last_stable_offset, .. } in extents {
         let mut commits =
             settled.and_then(|part| part.lanes.get(&lane.partition.0)).cloned().unwrap_or_default();
-        let stable = commits.stable.max(logs.catalog.homes().journal_start(*lane).0).min(end_offset.0);
+        let stable = commits.stable.max(logs.catalog.excludable_from(*lane).0).min(end_offset.0);
         (commits.stable, commits.end) = (stable, end_offset.0);
         // A transaction from before the journal can still be open. The commits behind it have only their markers.
         if last_stable_offset.0 < stable {

@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::decision::{Decision, Pause, RoundTime, StreamSurvey, StreamTimers, offset_in};
 use super::monitor::{CompactionMonitor, MAX_STREAMS_PER_GAUGE, compacted_streams, next_round};
 use super::peers::{list_due_streams, read_reports};
+use super::unsettled_commits::find_unsettled_commits;
 
 /// Streams are added to a query, and to its catalog command, until it has this many lanes.
 const LANES_PER_BATCH: usize = 500;
@@ -88,6 +89,7 @@ fn start_survey(catalog: &Catalog, stream: StreamId) -> Option<StreamSurvey> {
             .min(),
         repartitioned_late_segments: repartitioned_late_segments(catalog, row),
         quarantine_starts: quarantine_starts(catalog, stream),
+        unsettled_starts: BTreeMap::new(),
     })
 }
 
@@ -257,6 +259,7 @@ impl Coordinator {
         let gateway = self.monitor.gateway.clone();
         let cursors: Vec<_> = surveys.iter().map(|survey| survey.horizon.compact_before.clone()).collect();
         self.collect_reports(catalog, &mut surveys, &cursors).await;
+        Box::pin(find_unsettled_commits(gateway.reads(), catalog, &mut surveys)).await;
         let searches: Vec<_> = surveys.iter().map(|survey| find_limit(&gateway, catalog, survey)).collect();
         let limits = join_all(searches).await;
 

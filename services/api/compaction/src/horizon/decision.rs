@@ -164,6 +164,8 @@ pub struct StreamSurvey {
     pub repartitioned_late_segments: Vec<usize>,
     /// For each lane whose horizon ends in quarantined events, the offset at which those start.
     pub quarantine_starts: BTreeMap<Lane, Offset>,
+    /// For each lane with a commit that a forced move may exclude, an offset at or before its first event.
+    pub unsettled_starts: BTreeMap<Lane, Offset>,
 }
 
 impl StreamSurvey {
@@ -292,6 +294,7 @@ impl StreamSurvey {
         let mut limit = self.horizon.compact_before.clone();
         for &lane in self.shards.keys() {
             let end = self.common_end(lane, |copy| copy.eligible_end);
+            let end = self.unsettled_starts.get(&lane).map_or(end, |start| end.min(*start));
             if end > offset_in(&limit, lane) {
                 limit.set(lane.origin, lane.partition, end);
             }

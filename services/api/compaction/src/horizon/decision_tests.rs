@@ -70,6 +70,7 @@ fn survey_of(us: NodeReport, eu: NodeReport) -> StreamSurvey {
         tier_generation: None,
         repartitioned_late_segments: Vec::new(),
         quarantine_starts: BTreeMap::new(),
+        unsettled_starts: BTreeMap::new(),
     }
 }
 
@@ -184,6 +185,16 @@ fn home_stream_covers_its_closed_segments() {
     assert_eq!(incomplete.limit(), Err(Pause::ReplicationLag));
     incomplete.ended_shards.insert(shard(US));
     assert_eq!(incomplete.limit(), Ok(Some(cursor(18, 99))));
+}
+
+#[test]
+fn stops_before_an_unsettled_commit() {
+    let unsettled_from = |offset| StreamSurvey {
+        unsettled_starts: [(lane(US), Offset(offset))].into(),
+        ..survey_of(node(99, 10), node(99, 10))
+    };
+    assert_eq!(decide(&unsettled_from(80), &[1]), advanced(80, 10, false));
+    assert_eq!(decide(&unsettled_from(10), &[1]), paused(Pause::ReplicationLag));
 }
 
 #[test]

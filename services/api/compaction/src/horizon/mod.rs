@@ -7,3 +7,4 @@ mod erasure_delays;
 pub mod monitor;
 pub mod peers;
 mod tiered_events;
+mod unsettled_commits;

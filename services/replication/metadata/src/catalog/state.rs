@@ -11,7 +11,7 @@ use meridian_types::feature_level::FeatureLevel;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::settings::{CompactionPolicy, LogCompaction, TieringPolicy};
 use meridian_types::{
-    ClusterUuid, Cursor, DiskUuid, Lane, NodeId, Partition, RegionId, RegionName, ShardId, StreamId,
+    ClusterUuid, Cursor, DiskUuid, Lane, NodeId, Offset, Partition, RegionId, RegionName, ShardId, StreamId,
     StreamName, TenantId, TenantName, Timestamp,
 };
 use meridian_wire::v1;
@@ -315,6 +315,14 @@ impl Catalog {
     /// Returns a stream's horizon, or `None` if it was never compacted. The horizon outlives the policy.
     pub fn compaction_horizon(&self, stream: StreamId) -> Option<&CompactionHorizon> {
         self.compaction_horizons.get(&stream)
+    }
+
+    /// Returns the offset before which no new cut excludes a transaction. Log compaction cannot be undone, so its horizon
+    /// covers only transactions that are aborted or have settled.
+    pub fn excludable_from(&self, lane: Lane) -> Offset {
+        let horizon = self.compaction_horizon(lane.stream);
+        let compacted_end = horizon.map(|horizon| horizon.compact_before.next(lane.origin, lane.partition));
+        self.homes.journal_start(lane).max(compacted_end.unwrap_or_default())
     }
 
     /// Iterates over the compaction horizons in stream id order.

@@ -93,6 +93,15 @@ impl CommitJournal {
         journal
     }
 
+    /// Like [`Self::from_rows`], but keeps the records that were written during the scan, because earlier ones may have been
+    /// merged into them. The result lists every unsettled commit, and must not be used for a cut.
+    pub fn with_later_records(tenant: TenantId, rows: &[StateRow]) -> Self {
+        let mut journal = Self { last_number: u64::MAX, ..Self::new(tenant) };
+        let last_number_key = journal.key(LAST_NUMBER_ROW, &[]);
+        rows.iter().filter(|row| row.key != last_number_key).for_each(|row| journal.restore_row(row));
+        journal
+    }
+
     /// Rows must come in key order.
     pub(crate) fn restore_row(&mut self, row: &StateRow) {
         let Ok(record) = CommitRecord::decode(&row.value[..]) else { return };
@@ -132,6 +141,12 @@ impl CommitJournal {
         // A merged record has only the stable offset of its last commit, so the pending records give no bound.
         let settled = self.settled(stream, "").and_then(|part| part.lanes.get(&partition.0));
         is_pending.then(|| Offset(settled.map_or(0, |lane| lane.stable)))
+    }
+
+    /// Whether the commit `number`, which wrote to `stream`, is pending. It may have been merged into a later record.
+    pub fn is_unsettled(&self, stream: StreamId, number: u64) -> bool {
+        self.pending.range(number..).next().is_some()
+            && self.settled(stream, "").is_none_or(|part| part.number < number)
     }
 
     pub fn into_settled(self) -> impl Iterator<Item = CommitPart> {

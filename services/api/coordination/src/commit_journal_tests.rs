@@ -70,8 +70,21 @@ fn pending_commits_start_at_or_after_the_settled_stable_offset() {
     assert_eq!([start(&log, 1), start(&log, 2)], [Some(Offset(0)), None]);
     log.settle(2, Verdict::Wait);
     assert_eq!(start(&log, 1), Some(Offset(2)));
+    assert_eq!([1, 2].map(|number| log.journal().is_unsettled(StreamId(1), number)), [false, true]);
     log.settle(2, Verdict::Keep);
     assert_eq!(start(&log, 1), None);
+}
+
+#[test]
+fn record_written_during_a_scan_is_unsettled_but_not_part_of_a_cut() {
+    let mut journal = CommitJournal::new(TENANT);
+    let mut append =
+        |stream| journal.append(CommitRecord { parts: vec![wrote(stream, 7, 0, 1)], ..Default::default() });
+    let ([last_number, first], [_, second]) = (append(1), append(2));
+    let rows = [last_number, first, second];
+    let start = |journal: CommitJournal| journal.unsettled_start(StreamId(2), Partition(0));
+    assert_eq!(start(CommitJournal::from_rows(TENANT, &rows)), None);
+    assert_eq!(start(CommitJournal::with_later_records(TENANT, &rows)), Some(Offset(0)));
 }
 
 #[test]

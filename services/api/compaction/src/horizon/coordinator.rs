@@ -65,7 +65,11 @@ fn coordinating_region(catalog: &Catalog, leader: Option<NodeId>, stream: Stream
 /// Returns a survey without reports, or `None` during a move or a restore.
 fn start_survey(catalog: &Catalog, stream: StreamId) -> Option<StreamSurvey> {
     horizon_precondition(catalog, stream)?;
-    let row = catalog.stream(stream)?;
+    let (row, home) = (catalog.stream(stream)?, catalog.homes().get(stream));
+    // A forced move is about to replace such a home, and only its cut decides the last commits.
+    if catalog.homes().has_journal(stream) && home.is_some_and(|home| catalog.origin_has_ended(home.origin)) {
+        return None;
+    }
     let lanes = catalog.origins_of(row).flat_map(|origin| {
         (0..row.settings.partitions).map(move |number| Lane { stream, partition: Partition(number), origin })
     });
@@ -76,7 +80,7 @@ fn start_survey(catalog: &Catalog, stream: StreamId) -> Option<StreamSurvey> {
             .compaction_horizon(stream)
             .cloned()
             .unwrap_or_else(|| CompactionHorizon::start(stream)),
-        home: catalog.homes().get(stream).cloned(),
+        home: home.cloned(),
         ended_shards: shards.values().copied().filter(|shard| catalog.shard_has_ended(*shard)).collect(),
         shards,
         reports: regions_of(catalog, row).into_iter().map(|region| (region, Vec::new())).collect(),

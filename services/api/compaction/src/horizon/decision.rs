@@ -301,7 +301,8 @@ impl StreamSurvey {
             let Some(home) = &self.home else { continue };
             let closed_end = self.without_lost_events(lane, home.ordered_end(lane.partition, lane.origin));
             if offset_in(&limit, lane) < closed_end {
-                let is_stored = self.common_end(lane, |copy| copy.stable_end) >= closed_end;
+                let is_stored = self.common_end(lane, |copy| copy.stable_end) >= closed_end
+                    && self.unsettled_starts.get(&lane).is_none_or(|start| *start >= closed_end);
                 return if is_stored { Ok(None) } else { Err(Pause::ReplicationLag) };
             }
         }

@@ -27,38 +27,73 @@ pub(super) async fn find_unsettled_commits(
     catalog: &Catalog,
     surveys: &mut [StreamSurvey],
 ) {
-    let lanes: Vec<_> = surveys.iter().map(|survey| excludable_lanes(catalog, survey)).collect();
-    let ids: BTreeSet<JournalId> = lanes.iter().flatten().map(|(_, id)| *id).collect();
-    let read = |id| async move {
-        (id, timeout(JOURNAL_READ_TIMEOUT, Box::pin(read_journal(reads, id))).await.ok().flatten())
+    let checks: Vec<_> = surveys.iter().map(|survey| journal_checks(catalog, survey)).collect();
+    let ids: BTreeSet<JournalId> = checks.iter().flatten().map(|(_, id, _)| *id).collect();
+    let read = |id: JournalId| async move {
+        let journal = timeout(JOURNAL_READ_TIMEOUT, Box::pin(read_journal(reads, id))).await.ok().flatten();
+        if journal.is_none() {
+            tracing::debug!(shard = %id.1, "failed to read a commit journal for log compaction");
+        }
+        (id, journal)
     };
     let journals: BTreeMap<_, _> = join_all(ids.into_iter().map(read)).await.into_iter().collect();
-    for (survey, lanes) in surveys.iter_mut().zip(lanes) {
-        let starts = lanes.into_iter().filter_map(|(lane, id)| {
-            let start = match &journals[&id] {
-                Some(journal) => journal.unsettled_start(lane.stream, lane.partition)?,
-                None => Offset::ZERO,
-            };
-            Some((lane, start.max(catalog.excludable_from(lane))))
-        });
-        survey.unsettled_starts = starts.collect();
+    for (survey, checks) in surveys.iter_mut().zip(checks) {
+        for (lane, id, check) in checks {
+            if let Some(start) = check.unsettled_start(lane, journals[&id].as_ref()) {
+                let lowest = survey.unsettled_starts.entry(lane).or_insert(start);
+                *lowest = start.min(*lowest);
+            }
+        }
     }
 }
 
-/// Returns the lanes in which a later cut depends on a journal. An earlier home counts, because the home can return to it.
-fn excludable_lanes(catalog: &Catalog, survey: &StreamSurvey) -> Vec<(Lane, JournalId)> {
+/// The commits of a lane that depend on one journal.
+enum Check {
+    /// Those that the lane's origin decided, from this offset on.
+    CommitsFrom(Offset),
+    /// One that was open at a failover domain's cut, and that the current home decided. Losing that home can revoke it.
+    AdoptedCommit { number: u64, first: Offset },
+}
+
+impl Check {
+    /// `journal` is `None` if it could not be read.
+    fn unsettled_start(&self, lane: Lane, journal: Option<&CommitJournal>) -> Option<Offset> {
+        match (self, journal) {
+            (Self::CommitsFrom(first) | Self::AdoptedCommit { first, .. }, None) => Some(*first),
+            (Self::CommitsFrom(first), Some(journal)) => {
+                journal.unsettled_start(lane.stream, lane.partition).map(|start| start.max(*first))
+            }
+            (Self::AdoptedCommit { number, first }, Some(journal)) => {
+                journal.is_unsettled(lane.stream, *number).then_some(*first)
+            }
+        }
+    }
+}
+
+/// Returns what a later cut of the stream depends on. An earlier home counts, because the home can return to it.
+fn journal_checks(catalog: &Catalog, survey: &StreamSurvey) -> Vec<(Lane, JournalId, Check)> {
     let stream = survey.horizon.compact_before.stream;
     let home = survey.home.as_ref().filter(|_| catalog.homes().has_journal(stream));
     let Some((home, row)) = home.zip(catalog.stream(stream)) else { return Vec::new() };
-    let lanes = survey.shards.keys().copied().filter(|lane| {
-        lane.origin == home.origin
-            || catalog.excludable_from(*lane) < home.ordered_end(lane.partition, lane.origin)
-    });
-    let with_journal = |lane: Lane| {
-        let shard = catalog.shard_of_group(lane.origin, row.tenant, TRANSACTION_COORDINATOR_GROUP_NAME)?;
-        (!catalog.shard_has_ended(shard)).then_some((lane, (row.tenant, shard)))
-    };
-    lanes.filter_map(with_journal).collect()
+    let mut checks = Vec::new();
+    for &lane in survey.shards.keys() {
+        let mut add = |origin, check| {
+            let shard = catalog.shard_of_group(origin, row.tenant, TRANSACTION_COORDINATOR_GROUP_NAME);
+            let shard = shard.filter(|shard| !catalog.shard_has_ended(*shard));
+            checks.extend(shard.map(|shard| (lane, (row.tenant, shard), check)));
+        };
+        let first = catalog.excludable_from(lane);
+        if lane.origin == home.origin || first < home.ordered_end(lane.partition, lane.origin) {
+            add(lane.origin, Check::CommitsFrom(first));
+        }
+        let Some(cut) = catalog.homes().cut_lanes().get(lane) else { continue };
+        for (producer, &number) in &cut.commit_numbers {
+            if let Some(&first) = cut.first_offsets.get(producer) {
+                add(home.origin, Check::AdoptedCommit { number, first: Offset(first) });
+            }
+        }
+    }
+    checks
 }
 
 /// Reads this region's copy of a journal, once it has everything that the origin has written so far.
@@ -69,7 +104,7 @@ async fn read_journal(reads: &ReadRouter, (tenant, shard): JournalId) -> Option<
         if let Some(replicas) = Box::pin(replicas_at(reads, &origin.ends)).await {
             let rows =
                 Box::pin(scan_rows_on(reads, replicas[&shard], shard, journal_key_prefix(tenant))).await;
-            return Some(CommitJournal::from_rows(tenant, &rows.ok()?));
+            return Some(CommitJournal::with_later_records(tenant, &rows.ok()?));
         }
         sleep(MIRROR_POLL_INTERVAL).await;
     }

@@ -25,6 +25,7 @@ use crate::violation::{Invariant, Violation};
 pub const CLIENT_HOST: Host = Host::LOCALHOST;
 /// A link to the `meridian` binary. Its name is the same in every run, so the binary's location cannot affect one.
 pub const SERVER_LINK: &str = "./meridian";
+pub const INEXACT_TAKEOVER_WARNING: &str = "a global group is failing over to this region";
 const TENANTS: [&str; 2] = ["red", "blue"];
 const OWNER_KEY_FILE: &str = "owner.key";
 
@@ -46,6 +47,8 @@ pub struct Cluster {
     /// Set while `--survive region` is known to be in force.
     pub surviving_since: Cell<Option<Instant>>,
     pub was_survival_switched_off: Cell<bool>,
+    /// [`Self::inexact_takeovers`] when a step had switched `--survive region` on.
+    pub takeovers_before_survival: RefCell<Vec<String>>,
     /// The region that stays down. It is set before `healed_at`.
     pub lost_region: SetOnce<String>,
     /// The tenant, name and partition count of each stream that may grow.
@@ -100,6 +103,7 @@ impl Cluster {
             isolations: RefCell::default(),
             surviving_since: Cell::default(),
             was_survival_switched_off: Cell::default(),
+            takeovers_before_survival: RefCell::default(),
             lost_region: SetOnce::new(),
             growing_streams: RefCell::default(),
             created_streams: RefCell::default(),
@@ -131,6 +135,17 @@ impl Cluster {
             true => TENANTS.into_iter().take(self.plan.workloads.len()).collect(),
             false => vec!["default"],
         }
+    }
+
+    /// Returns the nodes' warnings about groups and queues that changed region without a handover.
+    pub fn inexact_takeovers(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for node in &self.nodes {
+            let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
+            warnings
+                .extend(log.lines().filter(|line| line.contains(INEXACT_TAKEOVER_WARNING)).map(String::from));
+        }
+        warnings
     }
 
     /// Whether `--survive region` has been in force from `time` until now.

@@ -17,7 +17,6 @@ use crate::violation::{Invariant, Violation};
 
 /// The time after the last fault in which every workload must finish.
 const PROGRESS_BOUND: Duration = Duration::from_secs(120);
-pub const INEXACT_TAKEOVER_WARNING: &str = "a global group is failing over to this region";
 
 pub struct Context {
     pub cluster: Rc<Cluster>,
@@ -221,13 +220,13 @@ impl Context {
     }
 
     /// Whether a group or queue has changed region without a handover so far. Reads the nodes' logs, because a group can
-    /// move away and back while its clients stay.
+    /// move away and back while its clients stay. Ignores takeovers under `--survive region`, which must repeat nothing.
     pub fn had_inexact_takeover(&self, group: &str) -> bool {
-        !self.is_strict()
-            && self.cluster.nodes.iter().any(|node| {
-                let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
-                log.lines().any(|line| line.contains(INEXACT_TAKEOVER_WARNING) && line.contains(group))
-            })
+        let warnings = match self.is_strict() && self.is_surviving() {
+            true => self.cluster.takeovers_before_survival.borrow().clone(),
+            false => self.cluster.inexact_takeovers(),
+        };
+        warnings.iter().any(|warning| warning.contains(group))
     }
 
     pub fn has_clock_jumps(&self) -> bool {

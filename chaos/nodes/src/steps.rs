@@ -68,6 +68,7 @@ pub async fn run(cluster: &Cluster, step: &Step) {
             for tenant in cluster.tenants() {
                 operate_until_success(cluster, step, &survive_command(cluster, tenant)).await;
             }
+            cluster.takeovers_before_survival.replace(cluster.inexact_takeovers());
             cluster.surviving_since.set(Some(Instant::now()));
         }
         Action::SurviveNone => {

@@ -3,7 +3,7 @@
 use tokio::time::sleep;
 
 use super::Bank;
-use crate::context::INEXACT_TAKEOVER_WARNING;
+use crate::cluster::INEXACT_TAKEOVER_WARNING;
 use crate::kafka::RETRY_BACKOFF;
 
 const HANDOVER_MESSAGE: &str = "was handed over to this region";

@@ -293,6 +293,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
         allowed_crates: &[
             "meridian-segments",
             "meridian-batch",
+            "meridian-coordination",
             "meridian-gateway",
             "meridian-metadata",
             "meridian-mirror",

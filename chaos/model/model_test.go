@@ -170,7 +170,7 @@ func (s *scenario) startClients() {
 		client := s.connect(r)
 		s.clients[r] = client
 		newWriter := func(kind string) *writer {
-			return &writer{s, kind + "-" + r.Name, r, rand.New(rand.NewPCG(s.random.Uint64(), 0))}
+			return &writer{scenario: s, name: kind + "-" + r.Name, region: r, random: rand.New(rand.NewPCG(s.random.Uint64(), 0))}
 		}
 		grpc, kafka, transactional := newWriter("grpc"), newWriter("kafka"), newWriter("transactional")
 		s.launch(&s.writers, grpc.name, func(ctx context.Context) error { return grpc.grpc(ctx, client) })

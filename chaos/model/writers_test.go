@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 )
@@ -26,6 +27,8 @@ type writer struct {
 	name   string
 	region *region
 	random *rand.Rand
+	// The highest partition count that the region has reported to a Kafka writer.
+	knownPartitions uint32
 }
 
 // bursts calls publish until the context ends or publish fails.
@@ -121,13 +124,31 @@ func (w *writer) transactional(ctx context.Context) error {
 	})
 }
 
+// refreshPartitions asks the writer's own region, which can learn of added partitions later than the scenario.
+func (w *writer) refreshPartitions(ctx context.Context, client *kgo.Client) error {
+	if w.knownPartitions == w.partitions.Load() {
+		return nil
+	}
+	topics, err := kadm.NewClient(client).ListTopics(ctx, stream)
+	if err != nil {
+		return err
+	}
+	w.knownPartitions = max(w.knownPartitions, uint32(len(topics[stream].Partitions)))
+	if w.knownPartitions == 0 {
+		return fmt.Errorf("region %s reports no partitions: %w", w.region.Name, topics[stream].Err)
+	}
+	return nil
+}
+
 // produce partitions a whole burst by one partition count: a Kafka client does not keep a key's order while the count changes.
 func (w *writer) produce(ctx context.Context, client *kgo.Client, burst []*event) error {
-	partitions := w.partitions.Load()
+	if err := w.refreshPartitions(ctx, client); err != nil {
+		return err
+	}
 	records := make([]*kgo.Record, len(burst))
 	for i, e := range burst {
 		key, headers := []byte(e.key), []kgo.RecordHeader{{Key: idHeader, Value: []byte(strconv.Itoa(e.id))}}
-		records[i] = &kgo.Record{Topic: stream, Partition: int32(meridian.PartitionForKey(key, partitions)), Key: key, Value: e.value(), Headers: headers}
+		records[i] = &kgo.Record{Topic: stream, Partition: int32(meridian.PartitionForKey(key, w.knownPartitions)), Key: key, Value: e.value(), Headers: headers}
 	}
 	// An idempotent producer ignores the context while a request is in flight.
 	defer context.AfterFunc(ctx, client.Close)()

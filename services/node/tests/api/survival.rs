@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::fmt::Debug;
 
 use meridian_sdk::{Admin, Client, ClientOptions, Event, PublisherOptions, SdkError};
+use meridian_types::{Cursor, Lane, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1;
 use meridian_wire::v1::subscribe_response::Response;
 
@@ -207,6 +208,42 @@ async fn two_regions_with_a_witness_fall_out_of_sync_and_recover() {
     assert_eq!((response.moved_count, response.failed_count), (0, 1));
     assert!(set(&eu, no_survival_request()).await.unwrap());
     assert_eq!(fail_over(&eu, "us", "eu", false).await.failed_count, 0);
+    assert_events(&eu, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restore_in_the_home_alone_survives_once_the_other_region_returns() {
+    simulate!();
+    let mut us = TestNode::start().await;
+    let mut eu = us.add_region("eu").await;
+    let request = v1::AddRegionRequest { name: "tiebreak".into(), witness: true, ..Default::default() };
+    let witness = us.add_region_with(request).await;
+    crate::witness::wait_for_voters(&us, &[&us, &eu, &witness]).await;
+    survive(&us.config.listen.client.to_string(), "us").await;
+    let (stream, origin) = (StreamId(us.create_stream(STREAM, 1).await.id), Origin::first(RegionId(1)));
+    stop(&mut eu).await;
+
+    let source = v1::StreamSource {
+        cluster_uuid: "00000000-0000-0000-0000-000000000007".to_owned(),
+        stream_id: stream.0,
+        origins: vec![v1::OriginMapping { source: Some(origin.into()), target: Some(origin.into()) }],
+        era: 1,
+        ..Default::default()
+    };
+    let (admin, lane) = (admin(&us), Lane { stream, partition: Partition(0), origin });
+    admin.begin_stream_restore(STREAM, source).await.unwrap();
+    let batch = v1::PlacedBatch { offset: 0, hlc: 1, batch: batch_of(&["0"], None), ends_gap: false };
+    admin.place_batches(STREAM, lane, Offset::ZERO, vec![batch]).await.unwrap();
+    let mut ends = Cursor::start(stream);
+    ends.set(origin, Partition(0), Offset(1));
+    admin.end_stream_restore(STREAM, &ends, Default::default()).await.unwrap();
+    assert_eq!(us.read_metric(OUT_OF_SYNC_METRIC).await, 1);
+    publish(&us, 1).await;
+
+    eu.restart().await;
+    wait_for_status(&us, "us", "", true).await;
+    stop(&mut us).await;
+    wait_for_status(&eu, "eu", "", false).await;
     assert_events(&eu, 2).await;
 }
 

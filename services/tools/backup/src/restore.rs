@@ -479,6 +479,7 @@ pub async fn plan_restore(
                         &stream,
                         existing.as_ref(),
                         &stream_regions,
+                        &tenants,
                     ))
                     .await?;
                     (stream.renumbering_reason, stream.merge_source) = (Some(reason), source);

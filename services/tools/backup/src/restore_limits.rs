@@ -87,17 +87,32 @@ pub(super) fn required_region_count(
     tenants: &[v1::Tenant],
     region_count: usize,
 ) -> usize {
-    let min_regions = stream.existing_settings.as_ref().unwrap_or(&stream.settings).min_regions as usize;
-    let survival = tenants
-        .iter()
-        .find(|tenant| tenant.name == stream.tenant)
-        .and_then(|tenant| tenant.survival.as_ref());
-    let survives = survival.is_some_and(|survival| !survival.excluded_streams.contains(&stream.name));
-    if stream.exact.is_some() && (survives || min_regions > 1) {
-        min_regions.max(region_count / 2 + 1)
+    let min_regions = min_regions(stream);
+    if stream.exact.is_some() && (survives(stream, tenants) || min_regions > 1) {
+        region_quorum(stream, tenants, region_count)
     } else {
         min_regions
     }
+}
+
+/// Returns a majority of a stream's regions. Of a surviving tenant's two regions, the home continues alone.
+pub(super) fn region_quorum(
+    stream: &StreamRestorePlan,
+    tenants: &[v1::Tenant],
+    region_count: usize,
+) -> usize {
+    let majority = if survives(stream, tenants) && region_count == 2 { 1 } else { region_count / 2 + 1 };
+    majority.max(min_regions(stream))
+}
+
+fn min_regions(stream: &StreamRestorePlan) -> usize {
+    stream.existing_settings.as_ref().unwrap_or(&stream.settings).min_regions as usize
+}
+
+fn survives(stream: &StreamRestorePlan, tenants: &[v1::Tenant]) -> bool {
+    let tenant = tenants.iter().find(|tenant| tenant.name == stream.tenant);
+    let survival = tenant.and_then(|tenant| tenant.survival.as_ref());
+    survival.is_some_and(|survival| !survival.excluded_streams.contains(&stream.name))
 }
 
 /// Returns how many regions must be reachable to order a stream's events. Of two voters, one takes over alone.

@@ -10,7 +10,7 @@ use meridian_types::{Clock as _, Lane, NodeId, Offset, Origin, StreamId, SystemC
 use meridian_wire::parse_origin;
 use tokio::time::timeout;
 
-use super::limits::lacks_catalog_quorum;
+use super::limits::{lacks_catalog_quorum, region_quorum};
 use super::{
     ExistingEvents, RestoreOptions, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream,
 };
@@ -156,6 +156,7 @@ impl<'a> ExactPlanner<'a> {
         stream: &StreamRestorePlan,
         existing: Option<&v1::Stream>,
         regions: &[String],
+        tenants: &[v1::Tenant],
     ) -> Result<Option<v1::StreamSource>, BackupError> {
         let (entry, settings) =
             (target.stream_entry, stream.existing_settings.as_ref().unwrap_or(&stream.settings));
@@ -165,7 +166,8 @@ impl<'a> ExactPlanner<'a> {
         }
         // The era must not need a majority that the merge itself does not need.
         let needs_majority = existing.is_some() || settings.min_regions > 1 || settings.home.is_some();
-        let has_majority = self.unreachable_regions.len() * 2 < regions.len()
+        let has_majority = self.unreachable_regions.len() + region_quorum(stream, tenants, regions.len())
+            <= regions.len()
             && !lacks_catalog_quorum(&self.unreachable_regions, self.topology);
         let is_forced = !self.options.merges_lanes && self.plan(entry, settings, regions, None).is_err();
         let starts_era = (is_forced || !entry.past_partition_counts.is_empty())

@@ -1,5 +1,6 @@
 //! Waits until a stream's regions have mirrored its restored lanes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -12,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::down_nodes::nodes_not_down;
 use super::lane_ends::ends_of;
+use super::phases::current_restore;
 use crate::admin::Admin;
 
 /// Shorter than a client's timeout. The Rust client repeats the call while the mirrors make progress.
@@ -19,7 +21,7 @@ const MIRROR_WAIT_TIMEOUT: Duration = Duration::from_secs(15);
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits for every reachable region that no paused link holds back. A stream whose writes need several regions also
-/// needs a majority of them.
+/// needs a majority of them, unless its failover domain is out of sync. The lanes must already end at `ends`.
 pub(super) async fn wait_until_mirrored(
     admin: &Admin,
     stream: &StreamRow,
@@ -30,28 +32,43 @@ pub(super) async fn wait_until_mirrored(
     let mut regions: Vec<RegionId> = catalog.active_regions().map(|region| region.id).collect();
     regions.retain(|region| catalog.shard_set_membership(*region, shard) == Some(ShardSetMembership::Active));
     let needs_majority = stream.settings.min_regions > 1 || catalog.domain_of(stream.id).is_some();
-    let required =
-        if needs_majority { (regions.len() / 2 + 1).max(stream.settings.min_regions as usize) } else { 1 };
+    let min_regions = stream.settings.min_regions as usize;
+    let required = if needs_majority { (regions.len() / 2 + 1).max(min_regions) } else { 1 };
     loop {
-        let query = |region: RegionId| unmirrored_offsets(admin, stream, ends, region);
-        let backlogs: Vec<u64> =
+        let query = async |region| Some((region, unmirrored_offsets(admin, stream, ends, region).await?));
+        let backlogs: BTreeMap<RegionId, u64> =
             join_all(regions.iter().copied().map(query)).await.into_iter().flatten().collect();
-        let backlog = backlogs.iter().copied().fold(0, u64::saturating_add);
+        let backlog = backlogs.values().copied().fold(0, u64::saturating_add);
         if backlog == 0 && backlogs.len() >= required {
             return Ok(());
+        }
+        let is_enough = || sole_home(admin, stream).is_some_and(|home| backlogs.contains_key(&home));
+        if backlog == 0 && backlogs.len() >= min_regions && is_enough() {
+            // The domain then returns to sync only after the lanes were complete, and so copies them first.
+            current_restore(admin, stream.id).await?;
+            if is_enough() {
+                return Ok(());
+            }
         }
         if Instant::now() >= deadline {
             let message = format!(
                 "stream {} is restored in only {} of the {} regions that must store it; check `meridian lag` for \
                  paused or broken links, and restore it again",
                 stream.name,
-                backlogs.iter().filter(|backlog| **backlog == 0).count(),
+                backlogs.values().filter(|backlog| **backlog == 0).count(),
                 required.max(backlogs.len())
             );
             return Err(ApiError::new(Reason::CatalogRefused, message).with("unmirrored_offsets", backlog));
         }
         sleep(MIRROR_POLL_INTERVAL).await;
     }
+}
+
+/// Returns the home of the stream's failover domain, if it confirms writes alone.
+fn sole_home(admin: &Admin, stream: &StreamRow) -> Option<RegionId> {
+    let catalog = admin.catalog().state();
+    let domain = catalog.domain_of(stream.id)?;
+    (domain.required_copies == 1 && domain.pending_move.is_none()).then_some(domain.home.region)
 }
 
 /// Returns how far a region is from `ends`, or `None` if none of its nodes responds or a paused link holds it back.

@@ -10,7 +10,7 @@ use meridian_storage::StateRow;
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Cursor, NodeId, RegionId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::extents::{StoredLaneExtent, extents_from_wire};
 use crate::generations::ReadGeneration;
@@ -20,6 +20,8 @@ use crate::state_rows::StateRowQuery;
 
 /// The usual wait for a node that does not respond.
 pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Small enough that a full page of a work queue's rows fits into one message.
 const ROWS_PER_PAGE: usize = 100;
 /// A response takes 16 bytes for each partition and origin.
@@ -152,6 +154,21 @@ pub async fn replicas_at(
         nodes.extend(ends.filter(|(shard, seq, _)| *seq >= wanted[shard]).map(|(shard, ..)| (shard, node)));
     }
     (nodes.len() == wanted.len()).then_some(nodes)
+}
+
+/// Repeats [`replicas_at`] until it succeeds. Waits without a timeout.
+pub async fn wait_for_replicas(
+    reads: &ReadRouter,
+    wanted: &BTreeMap<ShardId, Seq>,
+) -> BTreeMap<ShardId, NodeId> {
+    let mut interval = INITIAL_POLL_INTERVAL;
+    loop {
+        if let Some(replicas) = Box::pin(replicas_at(reads, wanted)).await {
+            return replicas;
+        }
+        sleep(interval).await;
+        interval = (interval * 2).min(MAX_POLL_INTERVAL);
+    }
 }
 
 /// Returns the extents of a stream's lanes in one shard, from exactly this node of the region.

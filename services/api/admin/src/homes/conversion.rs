@@ -13,14 +13,14 @@ use meridian_metadata::catalog::{
     Catalog, CatalogChange, CommandOutcome, HomeChange, StreamRow, check_may_order, possible_homes,
 };
 use meridian_reads::extents::StoredLaneExtent;
-use meridian_reads::log_ends::stored_ends_on;
+use meridian_reads::log_ends::{stored_ends_on, wait_for_replicas};
 use meridian_types::home::StreamHome;
 use meridian_types::{Cursor, Lane, Offset, Origin, RegionId, ShardId, StreamId, listed};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::cut::{fetch_fenced_end_offsets, has_reached_end_offsets, wait_for_replicas};
+use super::cut::{fetch_fenced_end_offsets, has_reached_end_offsets};
 use super::domain_cut::{fenced_log_ends, freeze_order};
 use super::dry_run::MoveSources;
 use super::mover::{
@@ -303,7 +303,7 @@ async fn fence_region(
         Box::pin(fetch_fenced_end_offsets(admin, row, writer, revision, false)),
         Box::pin(fenced_log_ends(admin, writer.region, &shards))
     );
-    for (shard, node) in wait_for_replicas(admin, &log_ends).await {
+    for (shard, node) in wait_for_replicas(admin.reads(), &log_ends).await {
         if ended.contains(&shard) {
             for stored in stored_ends_on(admin.reads(), node, &[row.id], &[shard]).await? {
                 ends.extend(stored.lanes());

@@ -15,7 +15,7 @@ use meridian_metadata::catalog::{FeatureLevel, StreamRow, regions_of_shard, surv
 use meridian_reads::extents::{StoredLaneExtent, extents_from_wire};
 use meridian_reads::gather::{SHARD_QUERY_TIMEOUT, parse_unserved_shards};
 use meridian_reads::local_replicas::run_blocking;
-use meridian_reads::log_ends::{log_ends_in, replicas_at};
+use meridian_reads::log_ends::{log_ends_in, wait_for_replicas};
 use meridian_reads::lost_tails::lanes_with_lost_tail;
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
@@ -24,7 +24,7 @@ use meridian_storage::StateRow;
 use meridian_storage::partition_barrier::{BarrierRowKind, move_fence_rows};
 use meridian_types::home::StreamHome;
 use meridian_types::{
-    Cursor, Lane, NodeId, Offset, Origin, Partition, RegionId, Seq, ShardId, StreamId, TenantId,
+    Cursor, Lane, NodeId, Offset, Origin, Partition, RegionId, ShardId, StreamId, TenantId,
 };
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::{sleep, timeout};
@@ -307,7 +307,7 @@ async fn wait_for_logs(admin: &Admin, region: RegionId, shards: &BTreeSet<ShardI
     if let Some(shard) = shards.difference(&logs.confirmed).next() {
         return Err(admin.reads().shard_unreachable_error(*shard));
     }
-    wait_for_replicas(admin, &logs.ends).await;
+    wait_for_replicas(admin.reads(), &logs.ends).await;
     Ok(())
 }
 
@@ -342,20 +342,6 @@ pub(super) async fn has_commits(admin: &Admin, origin: Origin, tenant: TenantId)
         StateRowQuery { key_prefix: journal_key_prefix(tenant), after_key: None, max_rows_per_shard: 1 };
     let rows = Box::pin(admin.reads().read_rows(journal_shard(admin, origin, tenant), &query)).await?;
     Ok(rows.iter().any(|(_, rows)| !rows.is_empty()))
-}
-
-/// Waits until a node of this region has applied each shard up to its seq, and returns these nodes.
-pub(super) async fn wait_for_replicas(
-    admin: &Admin,
-    ends: &BTreeMap<ShardId, Seq>,
-) -> BTreeMap<ShardId, NodeId> {
-    let mut interval = INITIAL_MIRROR_POLL_INTERVAL;
-    loop {
-        if let Some(replicas) = replicas_at(admin.reads(), ends).await {
-            return replicas;
-        }
-        back_off(&mut interval).await;
-    }
 }
 
 async fn back_off(interval: &mut Duration) {

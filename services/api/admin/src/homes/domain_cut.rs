@@ -9,13 +9,14 @@ use meridian_groups::transactions::cut::{end_outdated_transactions, find_cut_lan
 use meridian_metadata::catalog::{
     Catalog, FailoverDomain, StreamRow, log_ends_to_wire, majority_of_domain, regions_of_domain,
 };
-use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, split_into_pages, stored_ends_on};
+use meridian_reads::log_ends::{
+    SURVEY_TIMEOUT, log_ends_in, split_into_pages, stored_ends_on, wait_for_replicas,
+};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, NodeId, Origin, RegionId, Seq, ShardId, StreamId};
 use meridian_wire::{ApiError, v1};
 
-use super::cut::wait_for_replicas;
 use super::forced_cut::cut_lost_commits;
 use super::voters::find_cut_and_next_voters;
 use crate::admin::Admin;
@@ -57,7 +58,8 @@ pub(super) async fn find_domain_cut(
     let frozen_orders = Box::pin(freeze_orders(admin, catalog, domain)).await?;
     if domain.has_started() {
         let replicas =
-            wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards_of(local)).await).await;
+            wait_for_replicas(admin.reads(), &fenced_log_ends(admin, local.region, &shards_of(local)).await)
+                .await;
         Box::pin(end_outdated_transactions(admin.groups(), catalog, domain.tenant, &replicas)).await?;
         catch_up_with_home(admin, catalog, domain).await;
     } else {
@@ -83,7 +85,7 @@ pub(super) async fn find_domain_cut(
                         .filter(|shard| catalog.shard_has_ended(*shard)),
                 );
             }
-            wait_for_replicas(admin, &fenced_log_ends(admin, region.id, &shards).await).await;
+            wait_for_replicas(admin.reads(), &fenced_log_ends(admin, region.id, &shards).await).await;
         }
     }
     // The end of an ended log may have been lost with its region, so it counts as far as this region has it.
@@ -92,10 +94,11 @@ pub(super) async fn find_domain_cut(
         .iter()
         .filter(|(shard, _)| catalog.may_store_shard(local.region, shard.no))
         .partition(|(shard, _)| catalog.shard_has_ended(**shard));
-    wait_for_replicas(admin, &log_ends).await;
+    wait_for_replicas(admin.reads(), &log_ends).await;
 
     let shards = origins.iter().copied().flat_map(shards_of).chain(ended.into_keys()).collect();
-    let replicas = wait_for_replicas(admin, &fenced_log_ends(admin, local.region, &shards).await).await;
+    let replicas =
+        wait_for_replicas(admin.reads(), &fenced_log_ends(admin, local.region, &shards).await).await;
     let mut streams = cut_streams(admin, catalog, domain, &origins, &replicas).await?;
     if domain.has_started() && !domain.is_in_sync() && catalog.origin_has_ended(domain.home) {
         add_idle_streams(&mut streams, catalog.home_streams_of_domain(domain.tenant).map(|(row, _)| row.id));
@@ -180,7 +183,7 @@ async fn wait_until_own_logs_survive(
 async fn catch_up_with_home(admin: &Admin, catalog: &Catalog, domain: &FailoverDomain) {
     let shards = &catalog.shards_of_domain(domain.tenant, domain.home);
     let fetch = |region| async move {
-        wait_for_replicas(admin, &fenced_log_ends(admin, region, shards).await).await;
+        wait_for_replicas(admin.reads(), &fenced_log_ends(admin, region, shards).await).await;
     };
     let is_home_gone = shards.iter().any(|shard| catalog.shard_has_ended(*shard));
     let mirrors =

@@ -12,7 +12,7 @@ use meridian_groups::transactions::journal::{is_excluded, needed_lane_ends};
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_index::query_local_lane_index;
-use meridian_reads::log_ends::{RegionLogEnds, extents_on, scan_rows_on};
+use meridian_reads::log_ends::{RegionLogEnds, extents_on, scan_rows_on, wait_for_replicas};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
@@ -21,7 +21,6 @@ use tokio::time::timeout;
 
 use super::cut::{
     MAX_CONCURRENT_STREAM_QUERIES, choose_cut_offsets, has_commits, journal_shard, shards_of_stream,
-    wait_for_replicas,
 };
 use super::survey::{RemoteLanes, survey_log_ends, survey_remote_lanes, wait_for_majority};
 use crate::admin::Admin;
@@ -190,11 +189,13 @@ async fn catch_up(
     if let Some(report) = optional {
         reports.insert(old_home.region, report);
         let all_ends = highest_ends(&reports);
-        if let Ok(replicas) = timeout(OLD_HOME_CATCH_UP_TIMEOUT, wait_for_replicas(admin, &all_ends)).await {
+        if let Ok(replicas) =
+            timeout(OLD_HOME_CATCH_UP_TIMEOUT, wait_for_replicas(admin.reads(), &all_ends)).await
+        {
             return replicas;
         }
     }
-    wait_for_replicas(admin, &required_ends).await
+    wait_for_replicas(admin.reads(), &required_ends).await
 }
 
 fn highest_ends(reports: &BTreeMap<RegionId, RegionLogEnds>) -> BTreeMap<ShardId, Seq> {

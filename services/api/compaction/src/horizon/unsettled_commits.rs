@@ -7,15 +7,14 @@ use futures::future::join_all;
 use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix};
 use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_metadata::catalog::Catalog;
-use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, replicas_at, scan_rows_on};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, scan_rows_on, wait_for_replicas};
 use meridian_reads::reads::ReadRouter;
 use meridian_types::{Lane, Offset, ShardId, TenantId};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::decision::StreamSurvey;
 
 const JOURNAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
-const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A tenant's commit journal in one origin.
 type JournalId = (TenantId, ShardId);
@@ -100,12 +99,7 @@ fn journal_checks(catalog: &Catalog, survey: &StreamSurvey) -> Vec<(Lane, Journa
 async fn read_journal(reads: &ReadRouter, (tenant, shard): JournalId) -> Option<CommitJournal> {
     let origin = log_ends_in(reads, shard.origin.region, &BTreeSet::from([shard]), SURVEY_TIMEOUT).await;
     origin.confirmed.get(&shard)?;
-    loop {
-        if let Some(replicas) = Box::pin(replicas_at(reads, &origin.ends)).await {
-            let rows =
-                Box::pin(scan_rows_on(reads, replicas[&shard], shard, journal_key_prefix(tenant))).await;
-            return Some(CommitJournal::with_later_records(tenant, &rows.ok()?));
-        }
-        sleep(MIRROR_POLL_INTERVAL).await;
-    }
+    let node = wait_for_replicas(reads, &origin.ends).await[&shard];
+    let rows = Box::pin(scan_rows_on(reads, node, shard, journal_key_prefix(tenant))).await;
+    Some(CommitJournal::with_later_records(tenant, &rows.ok()?))
 }

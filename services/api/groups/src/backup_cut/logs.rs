@@ -6,16 +6,15 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use meridian_metadata::catalog::{Catalog, StreamRow};
-use meridian_reads::log_ends::{log_ends_in, replicas_at};
+use meridian_reads::log_ends::{log_ends_in, wait_for_replicas};
 use meridian_reads::reads::ReadRouter;
 use meridian_types::{NodeId, Origin, Seq, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 pub(super) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The wait for a mirror before its origin is read instead, which takes a round trip for each page.
 const BRIEF_MIRROR_WAIT: Duration = Duration::from_millis(100);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The permitted sources for reading other origins' shards.
 #[derive(Clone, Copy)]
@@ -93,7 +92,7 @@ pub(super) async fn catch_up(
             domain.and_then(|domain| domain.log_ends.get(shard)).filter(|_| !catalog.shard_has_ended(*shard));
         wanted.insert(*shard, stored.ends.get(shard).max(before_move).copied().unwrap_or_default());
     }
-    let others = wait_for_replicas(reads, &wanted, CATCH_UP_TIMEOUT).await.ok_or_else(|| {
+    let others = timeout(CATCH_UP_TIMEOUT, wait_for_replicas(reads, &wanted)).await.map_err(|_| {
         ApiError::new(Reason::NotReady, "a shard has no up-to-date replica in the backup's region")
     })?;
     replicas.extend(others);
@@ -118,17 +117,5 @@ async fn fetch_logs(
         Source::MirrorOrOrigin => (BRIEF_MIRROR_WAIT, Some(report.leaders)),
         Source::Mirror(limit) => (limit, None),
     };
-    Some((origin, wait_for_replicas(reads, &report.ends, limit).await.or(fallback)?))
-}
-
-async fn wait_for_replicas(reads: &ReadRouter, ends: &LogEnds, limit: Duration) -> Option<Replicas> {
-    let wait = async {
-        loop {
-            match Box::pin(replicas_at(reads, ends)).await {
-                Some(replicas) => return replicas,
-                None => sleep(POLL_INTERVAL).await,
-            }
-        }
-    };
-    timeout(limit, wait).await.ok()
+    Some((origin, timeout(limit, wait_for_replicas(reads, &report.ends)).await.ok().or(fallback)?))
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use meridian_coordination::group::{Group, TimeAndPartitionHlcs};
 use meridian_metadata::catalog::RegionState;
-use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_by_region, replicas_at};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_by_region, wait_for_replicas};
 use meridian_types::{Origin, RegionId, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 use tokio::sync::OwnedMutexGuard;
@@ -33,7 +33,6 @@ const HANDOVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 const OFFER_MIRROR_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an inexact takeover waits for rows that a third region has.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long clients wait for a handover before the takeover is inexact, so that a paused link does not stop them.
 const MAX_CLIENT_HANDOVER_WAIT: Duration = Duration::from_secs(30);
 /// The clients' wait starts again after this long without an attempt.
@@ -368,16 +367,10 @@ impl GroupRequestContext<'_> {
 
     /// Waits until a node of this region has applied `shard` up to `seq`.
     async fn wait_for_replica(&self, shard: ShardId, seq: Seq, timeout: Duration) -> Option<RowSource> {
-        let (wanted, deadline) = (BTreeMap::from([(shard, seq)]), Instant::now() + timeout);
-        loop {
-            if let Some(nodes) = Box::pin(replicas_at(self.manager.reads(), &wanted)).await {
-                return Some(RowSource { shard, node: Some(*nodes.get(&shard)?) });
-            }
-            if Instant::now() >= deadline {
-                return None;
-            }
-            tokio::time::sleep(MIRROR_POLL_INTERVAL).await;
-        }
+        let wanted = BTreeMap::from([(shard, seq)]);
+        let nodes =
+            tokio::time::timeout(timeout, wait_for_replicas(self.manager.reads(), &wanted)).await.ok()?;
+        Some(RowSource { shard, node: Some(nodes[&shard]) })
     }
 
     /// Returns the record and the rows from which an inexact takeover starts.

@@ -10,12 +10,12 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_metadata::catalog::{
     Catalog, FailoverOperation, FailoverPath, RegionRow, StreamRow, check_home_region,
 };
-use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, replicas_at};
+use meridian_reads::log_ends::{SURVEY_TIMEOUT, log_ends_in, wait_for_replicas};
 use meridian_reads::residency::stores_tenant;
 use meridian_types::home::Move;
 use meridian_types::{RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::left_behind::{
     dependent_streams, hidden_tenants_warning, open_transactions, regional_groups, tenant_name,
@@ -30,7 +30,6 @@ use crate::operate::group_moves::move_groups;
 const MAX_LISTED_ENTRIES: usize = 1000;
 /// How long a planned transfer waits for this region to mirror the old region's groups and transactions.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(2);
-const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Carries out what is left of an operation.
 pub(super) async fn run_transfers(
@@ -365,12 +364,7 @@ impl Transfer<'_> {
             // Nodes of release 0.3.0 may not answer this query, which is no sign of lag.
             return !are_failovers_recorded(self.admin);
         }
-        let catch_up = async {
-            while Box::pin(replicas_at(reads, &wanted.ends)).await.is_none() {
-                sleep(MIRROR_POLL_INTERVAL).await;
-            }
-        };
-        timeout(MIRROR_TIMEOUT, catch_up).await.is_ok()
+        timeout(MIRROR_TIMEOUT, wait_for_replicas(reads, &wanted.ends)).await.is_ok()
     }
 
     /// Removes the groups that must not be moved, and returns an entry with the reason for each.

@@ -449,7 +449,7 @@ pub async fn plan_restore(
                         .to_owned(),
                 );
             } else if let Err(reason) =
-                survival::adapt_new_stream(&tenants, &tenant, &topology.region, &mut settings)
+                survival::adapt_new_stream(&tenants, &tenant, &topology.region, unreachable, &mut settings)
             {
                 state = StreamRestoreState::Conflict(reason);
             }

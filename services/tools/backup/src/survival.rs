@@ -16,6 +16,7 @@ pub(crate) fn adapt_new_stream(
     tenants: &[v1::Tenant],
     tenant: &str,
     local_region: &str,
+    unreachable_regions: &BTreeSet<String>,
     settings: &mut v1::StreamSettings,
 ) -> Result<(), String> {
     let status = tenants.iter().find(|row| row.name == tenant).and_then(|row| row.survival_status.as_ref());
@@ -28,6 +29,10 @@ pub(crate) fn adapt_new_stream(
         )),
         // The dead letters of an excluded stream are excluded too.
         (true, false) => Ok(()),
+        (false, _) if unreachable_regions.contains(home) => Err(format!(
+            "the tenant's home is region {home}, which is unreachable; wait until `meridian tenant list` shows another \
+             home, and restore the stream there"
+        )),
         (false, _) if home != local_region => Err(format!(
             "the tenant's home is region {home}; restore the stream with --region {home}, or first run `meridian tenant \
              update {tenant} --home {local_region}`"
@@ -94,12 +99,22 @@ mod tests {
         let survival_status = Some(v1::SurvivalStatus { home: "us".into(), ..Default::default() });
         let tenants = [v1::Tenant { name: "shop".into(), survival_status, ..Default::default() }];
         let mut settings = v1::StreamSettings::default();
-        assert!(adapt_new_stream(&tenants, "lab", "eu", &mut settings).is_ok() && settings.home.is_none());
-        assert!(adapt_new_stream(&tenants, "shop", "eu", &mut settings).unwrap_err().contains("--region us"));
-        assert!(adapt_new_stream(&tenants, "shop", "us", &mut settings).is_ok() && settings.home.is_some());
-        settings.regions = Some(v1::StreamRegions { names: vec!["us".into()] });
+        let adapt = |tenant, region, down: &[&str], settings: &mut v1::StreamSettings| {
+            adapt_new_stream(
+                &tenants,
+                tenant,
+                region,
+                &down.iter().map(ToString::to_string).collect(),
+                settings,
+            )
+        };
+        assert!(adapt("lab", "eu", &[], &mut settings).is_ok() && settings.home.is_none());
+        assert!(adapt("shop", "eu", &[], &mut settings).unwrap_err().contains("--region us"));
         assert!(
-            adapt_new_stream(&tenants, "shop", "us", &mut settings).unwrap_err().contains("--survive none")
+            adapt("shop", "eu", &["us"], &mut settings).unwrap_err().contains("us, which is unreachable")
         );
+        assert!(adapt("shop", "us", &["eu"], &mut settings).is_ok() && settings.home.is_some());
+        settings.regions = Some(v1::StreamRegions { names: vec!["us".into()] });
+        assert!(adapt("shop", "us", &[], &mut settings).unwrap_err().contains("--survive none"));
     }
 }

@@ -461,7 +461,7 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
         (false, _) => {
             retention_check
                 .map_err(|failure| CommandFailure { exit_code: CommandExitCode::CheckFailed, ..failure })?;
-            "some streams or settings cannot be restored; the others would be restored"
+            "some streams or settings cannot be restored, so the restore would be incomplete"
         }
     };
     Err(CommandFailure { exit_code: CommandExitCode::CheckFailed, message: message.to_owned() })

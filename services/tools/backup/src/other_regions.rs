@@ -1,11 +1,11 @@
-//! Counts the events that the connected region has deleted but other regions still retain. Backups and restores cannot
-//! read these events from the connected region.
+//! Asks which of a stream's events the other regions retain. Backups and restores cannot read from the connected region
+//! those that it has deleted.
 
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_sdk::{Client, v1};
-use meridian_types::{Cursor, NodeId};
+use meridian_types::{Cursor, Lane, NodeId, Offset};
 use tokio::time::timeout;
 
 use crate::extents::LaneRanges;
@@ -43,6 +43,22 @@ impl OtherRegion {
             Self { name: region.name.clone(), nodes: nodes.map(|node| NodeId(node.id)).collect() }
         };
         other_regions.map(to_other_region).collect()
+    }
+
+    /// Whether this region has stored a stream up to `end`. Returns `None` if it is unreachable or rejects the query.
+    pub async fn has_reached(&self, client: &Client, stream: &str, end: &Cursor) -> Option<bool> {
+        if self.nodes.is_empty() {
+            return None;
+        }
+        let admin = client.admin().at(self.nodes.clone());
+        let response =
+            timeout(REGION_RESPONSE_TIMEOUT, Box::pin(admin.retention(stream, None))).await.ok()?.ok()?;
+        let mut stored = Cursor::start(end.stream);
+        for retained in &response.lanes {
+            let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
+            stored.advance(lane.origin, lane.partition, Offset(retained.next));
+        }
+        Some(response.stream_id == end.stream.0 && stored.has_reached(end))
     }
 
     /// Counts, per stream, the events that this region still retains but that the client's region has already deleted.

@@ -8,6 +8,8 @@
 
 #[path = "restore_comparison.rs"]
 mod comparison;
+#[path = "restore_copies.rs"]
+mod copies;
 #[path = "restore_execution.rs"]
 mod execution;
 #[path = "restore_forecast.rs"]
@@ -483,6 +485,11 @@ pub async fn plan_restore(
                     ))
                     .await?;
                     (stream.renumbering_reason, stream.merge_source) = (Some(reason), source);
+                    era_warnings.extend(limits::find_lost_key_order(
+                        &stream,
+                        stream_entry,
+                        existing.as_ref(),
+                    ));
                 }
             }
         }
@@ -538,7 +545,16 @@ pub async fn plan_restore(
             "the restore would stop, because the catalog has no majority; bring the unreachable regions back first".to_owned(),
         );
     }
-    expected_rejection_messages.extend(limits::expected_rejections(&manifest, &streams, &tenants, &topology));
+    let find_down_region = |tenant: &str| {
+        regions.regions_of(tenant, &Default::default()).into_iter().find(|name| unreachable.contains(name))
+    };
+    expected_rejection_messages.extend(limits::expected_rejections(
+        &manifest,
+        &streams,
+        &tenants,
+        &topology,
+        find_down_region,
+    ));
     for (tenant, saved) in std::mem::take(&mut manifest.schemas) {
         let to_restore = streams
             .iter()

@@ -12,6 +12,7 @@ use super::{
     other_region_conflict_message,
 };
 use crate::cut_reader::summarise_cut;
+use crate::group_mark::has_pending_groups;
 use crate::merge::{MergedBatches, decode_records};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneKey;
@@ -41,6 +42,15 @@ impl RestoreTarget<'_> {
                 );
                 (StreamRestoreState::Conflict(reason), ExistingEvents::default())
             }
+        };
+        let state = match state {
+            StreamRestoreState::Conflict(reason) if has_pending_groups(&settings) => {
+                StreamRestoreState::Conflict(format!(
+                    "{reason}, and an interrupted restore has not restored its groups; if nothing was published to it \
+                 since, delete it first"
+                ))
+            }
+            state => state,
         };
         Ok((state, Some(settings), event_counts))
     }

@@ -9,6 +9,7 @@ use meridian_batch::Event as BatchEvent;
 use meridian_sdk::{Client, Event, PublisherOptions, v1};
 use meridian_types::{Cursor, Offset, StreamId};
 
+use super::copies::find_missing_copies;
 use super::forecast::reachable_region_clients;
 use super::{RestorePlan, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream_settings};
 use crate::audit_restore::{RESTORED_AUDIT_STREAM, restore_audit_log};
@@ -250,6 +251,9 @@ pub async fn execute_restore(
         }
         if summary.stream_count > stream_count_before {
             let client = tenant_client(client, &stream.tenant, idle_timeout)?;
+            summary
+                .rejection_messages
+                .extend(Box::pin(find_missing_copies(&client, stream, idle_timeout)).await?);
             let mut end = client.latest(&stream.name).await?;
             if let Some(exact) = &stream.exact {
                 let id = end.cursor.stream;

@@ -7,6 +7,7 @@ use futures::future::join_all;
 use meridian_sdk::{Client, Reason, SdkError, v1};
 use meridian_types::limits::event_bytes;
 
+use super::copies::find_missing_copies;
 use super::{RestorePlan, StreamRestorePlan, StreamRestoreState};
 use crate::BackupError;
 use crate::billing::BillingTarget;
@@ -55,6 +56,9 @@ pub async fn forecast_rejections(
         );
         if Box::pin(has_oversized_event(plan, &local, stream, entry)).await? {
             messages.push(format!("cannot restore {name}: an event exceeds its size limit, and raising that needs the manage-streams permission"));
+        }
+        if stream.state == StreamRestoreState::FullyRestored {
+            messages.extend(Box::pin(find_missing_copies(&local, stream, Duration::ZERO)).await?);
         }
         let origins = stream.written_regions(entry, &topology);
         for group in &entry.groups {

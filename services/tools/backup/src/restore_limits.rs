@@ -7,7 +7,7 @@ use meridian_sdk::v1;
 use super::{StreamRestorePlan, StreamRestoreState};
 use crate::cluster_settings::find_paused_link;
 use crate::homes::is_ordered_stream;
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, StreamEntry};
 use crate::residency::RestoreRegions;
 
 /// Whether a majority of the regions and witnesses remains if one of them fails.
@@ -43,6 +43,7 @@ pub(super) fn expected_rejections(
     streams: &[StreamRestorePlan],
     tenants: &[v1::Tenant],
     topology: &v1::GetTopologyResponse,
+    find_down_region: impl Fn(&str) -> Option<String>,
 ) -> Vec<String> {
     let (mut messages, mut failover_settings) = (Vec::new(), Vec::new());
     for (stream, entry) in
@@ -63,7 +64,13 @@ pub(super) fn expected_rejections(
     for (name, saved) in &manifest.tenant_settings {
         let existing = tenants.iter().find(|tenant| tenant.name == *name);
         if saved.0.survival.is_some() && existing.is_none_or(|tenant| tenant.survival.is_none()) {
-            failover_settings.push(format!("--survive region for tenant {name}"));
+            let setting = format!("--survive region for tenant {name}");
+            match find_down_region(name) {
+                Some(region) => {
+                    messages.push(format!("cannot restore {setting}: region {region} is unreachable"))
+                }
+                None => failover_settings.push(setting),
+            }
         }
         if saved.0.kafka_defaults.is_some_and(|defaults| defaults.automatic_failover)
             && existing.is_none_or(|tenant| tenant.kafka_defaults.is_none())
@@ -87,26 +94,46 @@ pub(super) fn required_region_count(
     tenants: &[v1::Tenant],
     region_count: usize,
 ) -> usize {
+    if stream.exact.is_some() {
+        regions_to_end_restore(stream, tenants, region_count)
+    } else {
+        min_regions(stream)
+    }
+}
+
+/// Returns how many regions `EndStreamRestore` needs. Of a surviving tenant's two regions, the home continues alone.
+pub(super) fn regions_to_end_restore(
+    stream: &StreamRestorePlan,
+    tenants: &[v1::Tenant],
+    region_count: usize,
+) -> usize {
     let min_regions = min_regions(stream);
-    if stream.exact.is_some() && (survives(stream, tenants) || min_regions > 1) {
-        region_quorum(stream, tenants, region_count)
+    if min_regions > 1 || (survives(stream, tenants) && region_count > 2) {
+        min_regions.max(region_count / 2 + 1)
     } else {
         min_regions
     }
 }
 
-/// Returns a majority of a stream's regions. Of a surviving tenant's two regions, the home continues alone.
-pub(super) fn region_quorum(
-    stream: &StreamRestorePlan,
-    tenants: &[v1::Tenant],
-    region_count: usize,
-) -> usize {
-    let majority = if survives(stream, tenants) && region_count == 2 { 1 } else { region_count / 2 + 1 };
-    majority.max(min_regions(stream))
+pub(super) fn min_regions(stream: &StreamRestorePlan) -> usize {
+    stream.existing_settings.as_ref().unwrap_or(&stream.settings).min_regions as usize
 }
 
-fn min_regions(stream: &StreamRestorePlan) -> usize {
-    stream.existing_settings.as_ref().unwrap_or(&stream.settings).min_regions as usize
+/// Returns a warning if a merge cannot record the stream's past partition counts, which readers need for each key's order.
+pub(super) fn find_lost_key_order(
+    stream: &StreamRestorePlan,
+    entry: &StreamEntry,
+    existing: Option<&v1::Stream>,
+) -> Option<String> {
+    let is_recorded =
+        stream.merge_source.is_some() || existing.is_some_and(|row| !row.past_partition_counts.is_empty());
+    (stream.state.needs_events() && !entry.past_partition_counts.is_empty() && !is_recorded).then(|| {
+        format!(
+            "{}/{} has added partitions, and this merge cannot record that, so consumers can receive a key's events out \
+             of order; see \"Merged streams\" in the backup reference",
+            stream.tenant, stream.name
+        )
+    })
 }
 
 fn survives(stream: &StreamRestorePlan, tenants: &[v1::Tenant]) -> bool {

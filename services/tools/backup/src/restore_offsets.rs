@@ -10,7 +10,7 @@ use meridian_types::{Clock as _, Lane, NodeId, Offset, Origin, StreamId, SystemC
 use meridian_wire::parse_origin;
 use tokio::time::timeout;
 
-use super::limits::{lacks_catalog_quorum, region_quorum};
+use super::limits::{lacks_catalog_quorum, regions_to_end_restore};
 use super::{
     ExistingEvents, RestoreOptions, RestoreTarget, StreamRestorePlan, StreamRestoreState, find_stream,
 };
@@ -165,13 +165,12 @@ impl<'a> ExactPlanner<'a> {
             return Ok(None);
         }
         // The era must not need a majority that the merge itself does not need.
-        let needs_majority = existing.is_some() || settings.min_regions > 1 || settings.home.is_some();
-        let has_majority = self.unreachable_regions.len() + region_quorum(stream, tenants, regions.len())
-            <= regions.len()
-            && !lacks_catalog_quorum(&self.unreachable_regions, self.topology);
+        let reachable = regions.iter().filter(|region| !self.unreachable_regions.contains(*region)).count();
+        let has_majority = reachable >= regions_to_end_restore(stream, tenants, regions.len())
+            && (existing.is_none() || !lacks_catalog_quorum(&self.unreachable_regions, self.topology));
         let is_forced = !self.options.merges_lanes && self.plan(entry, settings, regions, None).is_err();
         let starts_era = (is_forced || !entry.past_partition_counts.is_empty())
-            && (has_majority || !needs_majority)
+            && has_majority
             && existing.is_none_or(|row| row.restored_from.is_none())
             // Release 0.3.0 merges a home stream in its order, which can keep its Kafka offsets.
             && (entry.order.is_some() || !entry.is_home_stream());

@@ -181,6 +181,28 @@ fn restores_behind_a_paused_link_and_finishes_pending_groups() {
 }
 
 #[test]
+fn merged_stream_is_not_restored_until_its_required_regions_store_it() {
+    let (user, _dev) = start_dev_cluster();
+    let run = |line: &str| user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
+    run("stream create orders --partitions 1");
+    publish_keys(&user, 0..3, "1", US_TARGET_ARGS);
+    run("backup create backups");
+    run("link pause us eu --yes");
+    // As after a run whose events were stored in one region, but never acknowledged.
+    let restore = "backup restore backups --stream orders --as again --merge --timeout 2s";
+    run(restore);
+    run("stream update again --min-regions 2 --yes");
+    for flag in ["--dry-run", ""] {
+        let output = user.run(&format!("{restore} {flag} {US_TARGET_ARGS}"));
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && message.contains("only 1 of the 2 regions"), "{message}");
+    }
+    run("link resume us eu");
+    user.run_ok("verify again --wait 30s --cluster data/cluster.json");
+    run(restore);
+}
+
+#[test]
 fn missing_home_tenants_are_restored_and_existing_ones_stay() {
     let user = TestUser(TempDir::new().unwrap());
     let _dev = user.start_cluster(&user.0.path().join("data"), " --secure");

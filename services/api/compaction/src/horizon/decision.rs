@@ -24,6 +24,7 @@ pub enum Pause {
     UnreachableNode,
     DivergedMirror,
     ReplicationLag,
+    OpenTransaction,
     MoveOrRestore,
     LateEvents,
     Backup,
@@ -40,6 +41,7 @@ impl Pause {
             Self::UnreachableNode => "unreachable_node",
             Self::DivergedMirror => "diverged_mirror",
             Self::ReplicationLag => "replication_lag",
+            Self::OpenTransaction => "open_transaction",
             Self::MoveOrRestore => "move_or_restore",
             Self::LateEvents => "late_events",
             Self::Backup => "backup",
@@ -301,9 +303,13 @@ impl StreamSurvey {
             let Some(home) = &self.home else { continue };
             let closed_end = self.without_lost_events(lane, home.ordered_end(lane.partition, lane.origin));
             if offset_in(&limit, lane) < closed_end {
-                let is_stored = self.common_end(lane, |copy| copy.stable_end) >= closed_end
+                let is_stored = self.common_end(lane, |copy| copy.end) >= closed_end
                     && self.unsettled_starts.get(&lane).is_none_or(|start| *start >= closed_end);
-                return if is_stored { Ok(None) } else { Err(Pause::ReplicationLag) };
+                return match (is_stored, self.common_end(lane, |copy| copy.stable_end) >= closed_end) {
+                    (true, true) => Ok(None),
+                    (true, false) => Err(Pause::OpenTransaction),
+                    (false, _) => Err(Pause::ReplicationLag),
+                };
             }
         }
         Ok(Some(limit))

@@ -180,6 +180,8 @@ fn home_stream_covers_its_closed_segments() {
     assert_eq!(moved(quarantined, node(20, 99)).limit(), Ok(Some(cursor(20, 99))));
     let too_young = with_us_lane(node(20, 99), |copy| copy.eligible_end = 15);
     assert_eq!(moved(too_young, node(20, 99)).limit(), Ok(None));
+    let open = with_us_lane(node(20, 99), |copy| (copy.stable_end, copy.eligible_end) = (15, 15));
+    assert_eq!(moved(open, node(20, 99)).limit(), Err(Pause::OpenTransaction));
     let unsettled_starts = [(lane(US), Offset(15))].into();
     let unsettled = StreamSurvey { unsettled_starts, ..moved(node(20, 99), node(20, 99)) };
     assert_eq!(unsettled.limit(), Err(Pause::ReplicationLag));

@@ -192,8 +192,8 @@ fn merged_stream_is_not_restored_until_its_required_regions_store_it() {
     let restore = "backup restore backups --stream orders --as again --merge --timeout 2s";
     run(restore);
     run("stream update again --min-regions 2 --yes");
-    for flag in ["--dry-run", ""] {
-        let output = user.run(&format!("{restore} {flag} {US_TARGET_ARGS}"));
+    for flag in [" --dry-run", ""] {
+        let output = user.run(&format!("{restore}{flag} {US_TARGET_ARGS}"));
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && message.contains("only 1 of the 2 regions"), "{message}");
     }

@@ -7,6 +7,8 @@ use super::{Action, Plan, REGION_NAMES, Step, StreamKind, Workload, pick};
 
 /// Lower seeds do not run the workload, because tests depend on their plans.
 const FIRST_DURABILITY_SEED: u64 = 2_000_000;
+/// Lower seeds run it only on ordinary streams.
+const FIRST_SEED_WITH_A_HOME: u64 = 2_100_000;
 const SEEDS_PER_DURABILITY_PLAN: u64 = 19;
 const SEEDS_PER_LABELLED_PLAN: u64 = 4;
 /// Leaves time for the links to recover from the earlier faults, and for the retries to succeed.
@@ -47,25 +49,29 @@ impl Plan {
             ..isolation.clone()
         };
         let loss = Step { at_ms: LOSS_AT_MS, action: LoseRegion, ..isolation.clone() };
+        let kind = match self.seed >= FIRST_SEED_WITH_A_HOME {
+            true => {
+                pick(random, &[StreamKind::Regional, StreamKind::Home, StreamKind::Home, StreamKind::Ordered])
+            }
+            false => StreamKind::Regional,
+        };
         Self {
             resolution_ms: 10,
             min_regions: 2,
             timeout_label: true,
-            automatic_failover: false,
-            workloads: vec![(Workload::Durability, StreamKind::Regional)],
+            automatic_failover: self.automatic_failover && kind == StreamKind::Home,
+            workloads: vec![(Workload::Durability, kind)],
             steps: vec![isolation, fault, loss],
             ..self
         }
     }
 
     pub(super) fn validate_durability(&self) -> Result<(), &'static str> {
-        let is_valid = self.workloads == [(Workload::Durability, StreamKind::Regional)]
+        let is_valid = self.workloads.len() == 1
             && self.min_regions == 2
             && self.steps.iter().filter(|step| step.action == Action::LoseRegion).count() <= 1;
         if self.runs(Workload::Durability) && !is_valid {
-            return Err(
-                "Durability runs alone, on a Regional stream, with min_regions 2 and at most one LoseRegion",
-            );
+            return Err("Durability runs alone, with min_regions 2 and at most one LoseRegion");
         }
         Ok(())
     }

@@ -15,6 +15,7 @@ use super::events::read;
 use super::writer::{SentEvent, Writer, acknowledged_events};
 use crate::context::Context;
 use crate::kafka::{Client, IdempotentProducer, TopicPartition};
+use crate::plan::StreamKind;
 use crate::violation::{Invariant, Violation};
 
 /// Replaces the server's default of 30 s, which is longer than the plan's outages.
@@ -55,6 +56,9 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
         _ = publishing => context.healed().await,
     }
 
+    if let Some(lost) = context.cluster.lost_region.get().filter(|_| context.kind() != StreamKind::Regional) {
+        Box::pin(give_up_region(writer, lost)).await?;
+    }
     let deadline = Instant::now() + READ_PERIOD;
     let live = join_all(context.live_regions().into_iter().map(|region| async move {
         let mut reading = Reading::new(format!("the final reader in {region}"));
@@ -70,6 +74,26 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     let mut violations = History { live, replays: Vec::new(), deletable_before: None }.check(&sent);
     violations.extend(fault.map(|detail| Invariant::AcknowledgedEventsAreInTwoRegions.violated(detail)));
     Ok(writer.finish(violations))
+}
+
+/// Moves the stream's home out of the lost region, as an operator would: by a failover, a forced removal, or both.
+async fn give_up_region(writer: &Writer<'_>, lost: &str) -> Result<(), Violation> {
+    let (context, live) = (writer.context, writer.context.live_regions());
+    let successor = live[rand::random_range(0..live.len())];
+    let failover = format!("region failover {lost} --to {successor} --force --yes");
+    let removal = format!("region remove {lost} --force --yes");
+    let commands = [vec![&failover], vec![&removal], vec![&failover, &removal]];
+    context.cluster.possible_forced_failovers.update(|count| count + 1);
+    for command in &commands[rand::random_range(0..commands.len())] {
+        let attempts = async {
+            while context.cluster.command(successor, command).await.require_success().is_err() {
+                pause().await;
+            }
+        };
+        context.within_bound(&format!("`{command}`"), attempts).await?;
+    }
+    writer.count("lost home given up");
+    Ok(())
 }
 
 /// Publishes over gRPC until an event fails. The client itself repeats a batch after a retriable error.

@@ -34,7 +34,7 @@ const CONSTANT_CALLS: &[(i64, i32)] = &[
     (SYS_clone3, ENOSYS), (SYS_rseq, ENOSYS), (SYS_sysinfo, ENOSYS),
     // Only log messages use the thread id.
     (SYS_gettid, 0),
-    (SYS_setpriority, 0), (SYS_sched_setscheduler, 0), (SYS_ioprio_set, 0), (SYS_setsockopt, 0), (SYS_sync_file_range, 0),
+    (SYS_setpriority, 0), (SYS_sched_setscheduler, 0), (SYS_ioprio_set, 0), (SYS_sync_file_range, 0),
 ];
 
 pub fn seccomp_filter(intercepts_reads: bool) -> Vec<sock_filter> {

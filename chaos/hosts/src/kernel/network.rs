@@ -51,6 +51,7 @@ struct Socket {
     written_bytes: u64,
     has_sent_fin: bool,
     has_received_fin: bool,
+    keepalive_idle: Option<Duration>,
 }
 
 #[derive(Debug)]
@@ -61,6 +62,8 @@ pub struct Network {
     listeners: BTreeMap<SocketAddrV4, SocketId>,
     /// When to try to deliver the first segment of each socket.
     deliveries: BTreeSet<(Duration, SocketId)>,
+    /// When to send a keepalive probe. Only a power loss schedules one, because other peers answer it or send a reset.
+    probes: BTreeSet<(Duration, SocketId)>,
     impairments: Vec<(Impairment, Duration)>,
     powered_off: BTreeSet<Host>,
     /// The sockets whose readiness may have changed. The caller drains this list.
@@ -69,8 +72,8 @@ pub struct Network {
 
 impl Network {
     pub fn new(random: Random, resolution: Duration) -> Self {
-        let (sockets, listeners, deliveries, impairments, powered_off, changed) = Default::default();
-        Self { random, resolution, sockets, listeners, deliveries, impairments, powered_off, changed }
+        let (sockets, listeners, deliveries, probes, impairments, powered_off, changed) = Default::default();
+        Self { random, resolution, sockets, listeners, deliveries, probes, impairments, powered_off, changed }
     }
 
     pub fn socket(&mut self, host: Host) -> SocketId {
@@ -86,6 +89,7 @@ impl Network {
             written_bytes: 0,
             has_sent_fin: false,
             has_received_fin: false,
+            keepalive_idle: None,
         });
         id
     }
@@ -129,6 +133,10 @@ impl Network {
     pub fn connect(&mut self, id: SocketId, address: SocketAddrV4, now: Duration) {
         self.add_peer(id, address);
         self.transmit(id, Segment::Syn, now);
+    }
+
+    pub fn keep_alive(&mut self, id: SocketId, idle: Duration) {
+        self.sockets[id.0].keepalive_idle = Some(idle);
     }
 
     pub fn address(&self, id: SocketId) -> SocketAddrV4 {
@@ -234,10 +242,15 @@ impl Network {
     }
 
     /// Silences a host, whose sockets must be closed already.
-    pub fn power_off(&mut self, host: Host) {
+    pub fn power_off(&mut self, host: Host, now: Duration) {
         self.powered_off.insert(host);
         let sockets = self.sockets.iter_mut().filter(|socket| *socket.address.ip() == host);
         sockets.for_each(|socket| socket.in_flight.clear());
+        for (index, socket) in self.sockets.iter().enumerate() {
+            if socket.state == State::Open && self.route(SocketId(index))[1] == host {
+                self.probes.extend(socket.keepalive_idle.map(|idle| (now + idle, SocketId(index))));
+            }
+        }
     }
 
     pub fn power_on(&mut self, host: Host) {
@@ -285,11 +298,19 @@ impl Network {
     }
 
     pub fn next_delivery(&self) -> Option<Duration> {
-        self.deliveries.first().map(|&(time, _)| time)
+        self.deliveries.first().into_iter().chain(self.probes.first()).map(|&(time, _)| time).min()
     }
 
     /// Delivers the segments that are due.
     pub fn step(&mut self, now: Duration) {
+        while let Some(&(time, id)) = self.probes.first()
+            && time <= now
+        {
+            self.probes.pop_first();
+            if self.sockets[id.0].state == State::Open {
+                self.transmit(id, Segment::Data(Vec::new()), now);
+            }
+        }
         while let Some(&(time, id)) = self.deliveries.first()
             && time <= now
         {

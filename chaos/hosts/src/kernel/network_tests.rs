@@ -67,13 +67,28 @@ fn sender_waits_for_a_slow_reader() {
 fn peer_notices_a_power_loss_only_after_the_restart() {
     let (mut network, client, server, now) = connected();
     network.close(server, now);
-    network.power_off(SERVER);
+    network.power_off(SERVER, now);
     network.send(client, b"request", now).unwrap();
     run_until(&mut network, 5);
     assert_eq!(network.receive(client, 1, false), Err(Errno::EAGAIN));
     network.power_on(SERVER);
     run_until(&mut network, 10);
     assert_eq!(network.receive(client, 1, false), Err(Errno::ECONNRESET));
+}
+
+#[test]
+fn idle_peer_notices_a_power_loss_only_with_keepalive() {
+    for (idle, expected) in [(None, None), (Some(Duration::from_secs(5)), Some(Errno::ECONNRESET))] {
+        let (mut network, client, server, now) = connected();
+        idle.into_iter().for_each(|idle| network.keep_alive(client, idle));
+        network.close(server, now);
+        network.power_off(SERVER, now);
+        network.power_on(SERVER);
+        run_until(&mut network, 5);
+        assert_eq!(network.error(client), None);
+        run_until(&mut network, 7);
+        assert_eq!(network.error(client), expected);
+    }
 }
 
 #[test]

@@ -155,7 +155,7 @@ impl Kernel {
                 self.processes_on(host)
                     .into_iter()
                     .try_for_each(|process| self.inject(Fault::Kill(process)))?;
-                self.network.power_off(host);
+                self.network.power_off(host, self.now);
                 if let Some(state) = self.hosts.get_mut(&host) {
                     state.disk.lose_power(&mut self.random)?;
                 }

@@ -1,4 +1,5 @@
-//! The system calls on simulated descriptors. Sockets are non-blocking TCP over IPv4, and ignore their options.
+//! The system calls on simulated descriptors. Sockets are non-blocking TCP over IPv4, and ignore every option but
+//! `TCP_KEEPIDLE`.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -155,6 +156,11 @@ impl Kernel {
                 )?;
             }
             SYS_getsockopt => return Err(Errno::ENOPROTOOPT.into()),
+            SYS_setsockopt if (second as i32, third as i32) == (IPPROTO_TCP, TCP_KEEPIDLE) => {
+                let seconds = u32::from_le_bytes(call.tracee.read_array::<4>(fourth)?);
+                self.network.keep_alive(socket, Duration::from_secs(seconds.into()));
+            }
+            SYS_setsockopt => {}
             SYS_ioctl if second == FIONBIO => {}
             _ => return Err(CallError::Unsupported),
         }

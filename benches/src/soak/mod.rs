@@ -137,8 +137,10 @@ pub async fn measure(minutes: f64, dir: PathBuf, chart_path: &Path) -> Result<St
     let activity = faults.count_activity(&cluster).await?;
     figures.record_outcome("the check for faults and background work", check_targets(&activity));
     figures.add(activity);
+    // A shutdown removes the data and logs, which a failed run must keep.
+    let report = figures.finish_or_fail()?;
     cluster.shutdown().await?;
-    figures.finish_or_fail()
+    Ok(report)
 }
 
 fn bucket_dir(cluster_dir: &Path, region: &str) -> PathBuf {

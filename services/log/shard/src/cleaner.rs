@@ -16,6 +16,7 @@ use meridian_storage::{
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
 
+use crate::compaction_order::CompactionOrder;
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion, is_nearly_full};
 use crate::file_scans::FileScans;
@@ -105,6 +106,7 @@ pub(crate) struct VolumeCleaner {
     release_time_by_file: BTreeMap<u64, Instant>,
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
+    order: CompactionOrder,
     file_scans: FileScans,
     /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
     passes_awaiting_compaction_by_file: HashMap<u64, u32>,
@@ -158,6 +160,7 @@ impl VolumeCleaner {
             disk_pressure,
             last_write_round_by_compacted_file,
             files_to_compact,
+            order: CompactionOrder::default(),
             file_scans: FileScans::default(),
             release_time_by_file: BTreeMap::new(),
             passes_awaiting_compaction_by_file: HashMap::new(),
@@ -216,6 +219,8 @@ impl VolumeCleaner {
         }
         let (active_file, _) = self.reader.volume().write_position();
         let mut files_to_compact = self.select_files_to_compact(now, active_file, shortfall_bytes);
+        let is_space_low = shortfall_bytes > 0 || self.writer.is_disk_full() || is_nearly_full(&self.writer);
+        self.order.arrange(&mut files_to_compact, is_space_low);
         if files_to_compact.contains(&active_file) {
             // Make the writer switch to a new volume file, so that the current file can be compacted later. Skip the
             // switch on a full disk, because the new file needs space.

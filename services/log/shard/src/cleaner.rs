@@ -517,6 +517,7 @@ impl VolumeCleaner {
             // Count a sealed file's unwritten space as dead. Releasing files seals the current file early, and that
             // file still takes its full size on disk.
             if let Some(dead) = dead_bytes_by_file.get_mut(&file).filter(|_| file != active_file) {
+                let length = self.sparse_files.underfilled_length(file).unwrap_or(length);
                 dead.bytes += self.disk_pressure.remaining_frame_bytes_in_file(length);
             }
         }

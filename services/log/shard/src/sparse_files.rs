@@ -50,6 +50,14 @@ impl SparseFiles {
         }
     }
 
+    /// Returns the written length of a file that was sealed early. After a restart, the volume may not know it.
+    pub fn underfilled_length(&self, file: u64) -> Option<u64> {
+        match self.0.get(&file)? {
+            (Some(FileDensity::Underfilled { written_bytes }), _) => Some(*written_bytes),
+            _ => None,
+        }
+    }
+
     /// Returns whether a sparse file should be released only together with another file.
     pub fn can_wait(&self, file: u64, max_age: Duration) -> bool {
         match self.0.get(&file) {

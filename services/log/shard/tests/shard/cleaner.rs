@@ -325,6 +325,49 @@ fn files_sealed_early_by_releases_do_not_accumulate() {
 }
 
 #[test]
+fn files_sealed_early_are_reclaimed_after_a_restart() {
+    let (mut node, mut files) = (SimNode::new(4), BTreeSet::new());
+    for is_restarted in [false, true] {
+        let runtime = runtime();
+        let process = runtime.block_on(async {
+            let process = node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            if is_restarted {
+                process.host.reader().enable_padding_compaction();
+                let config =
+                    CleanerConfig { max_dead_data_age: Duration::from_secs(24 * 3600), ..FAST_CLEANER };
+                let are_removed = |process: &NodeProcess| {
+                    let stored = process.host.reader().volume().file_numbers_and_lengths();
+                    stored.iter().filter(|(file, _)| files.contains(file)).count() <= 1
+                };
+                process.index.trim(test_lane(), Offset(6), Timestamp(u64::MAX / 2)).expect("an index");
+                clean_with_config_until(&process, config, size_limit_retention(u64::MAX), are_removed).await;
+                return process;
+            }
+            let shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("a shard");
+            for sequence in 0..6 {
+                shard.publish(build_publish(partition_in_shard(0), sequence, 1, 0)).await.expect("an ack");
+                files.insert(process.host.reader().volume().write_position().0);
+                process.writer.release_files(&[], &[]).expect("a new file");
+            }
+            assert_eq!(files.len(), 6);
+            // These full files stay, and make the short ones look almost empty.
+            let other = process.host.local_shard(STREAM, partition_in_shard(1)).expect("a shard");
+            for batch in 0..BATCH_COUNT {
+                other
+                    .publish(build_publish(partition_in_shard(1), batch * 8, 8, 1_000))
+                    .await
+                    .expect("an ack");
+            }
+            process.host.flush_index().await;
+            process
+        });
+        drop(runtime);
+        node.shut_down(process);
+    }
+}
+
+#[test]
 fn data_that_was_deleted_while_the_clock_was_ahead_leaves_the_disk_on_time() {
     let mut node = SimNode::new(4);
     let runtime = runtime();

@@ -14,14 +14,14 @@ use crate::other_regions::OtherRegion;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns a rejection unless the stream's `min_regions` regions store its events within `patience`. An exact restore
+/// Returns a rejection unless the stream's `min_regions` regions store its events within `timeout`. An exact restore
 /// needs no check, because the cluster waits for the regions before it opens the stream.
 pub(super) async fn find_missing_copies(
     client: &Client,
     stream: &StreamRestorePlan,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Option<String>, BackupError> {
-    let (required, deadline) = (min_regions(stream), Instant::now() + patience);
+    let (required, deadline) = (min_regions(stream), Instant::now() + timeout);
     if stream.renumbering_reason.is_none() || stream.event_count == 0 || required < 2 {
         return Ok(None);
     }

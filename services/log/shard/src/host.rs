@@ -599,6 +599,8 @@ impl ShardHost {
             if compaction_start.elapsed()
                 > cleaner.lock().compaction_time_limit(*scan_delay, is_pass_requested)
             {
+                // The limit only makes room for a retention check. A rest would let the backlog grow.
+                self.trigger_cleanup();
                 break;
             }
             let compact = move |cleaner: &mut VolumeCleaner| {

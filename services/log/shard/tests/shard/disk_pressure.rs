@@ -381,3 +381,43 @@ fn retention_continues_during_a_grace_period() {
     drop(runtime);
     node.shut_down(process);
 }
+
+#[test]
+fn backlog_of_files_is_reclaimed_without_a_rest() {
+    const INTERVAL: Duration = Duration::from_secs(3600);
+    const CONFIG: CleanerConfig = CleanerConfig { lane_scan_interval: INTERVAL, ..FAST_CLEANER_CONFIG };
+    let (mut node, runtime) = (SimNode::new(28), runtime());
+    let process = runtime.block_on(async {
+        let process = start_with_capacity(&mut node, u64::MAX);
+        assert!(process.wait_ready().await);
+        let mut batch_index = 0;
+        while process.host.stored_bytes() < 16 * FILE {
+            publish_and_wait(&process, lane(STREAM, partition_in_shard(0)), batch_index).await;
+            batch_index += 1;
+        }
+        process
+    });
+    let paused = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    paused.expect("a runtime").block_on(async {
+        let retention: RetentionLookup =
+            Arc::new(|_| Some(LaneRetention { max_retained_bytes: Some(1), ..LaneRetention::default() }));
+        let (count_tx, mut count_rx) = tokio::sync::watch::channel(0);
+        let cleaner = process.host.run_cleaner(CONFIG, retention, DiskFullPolicy::Reject, |report| {
+            count_tx.send_modify(|count| *count += report.compacted_file_count);
+        });
+        let observer = async {
+            count_rx.wait_for(|count| *count >= 1).await.expect("a cleaner");
+            // Use up the time limit of this pass.
+            tokio::time::advance(2 * INTERVAL).await;
+            let limit_reached_at = tokio::time::Instant::now();
+            count_rx.wait_for(|count| *count >= 12).await.expect("a cleaner");
+            assert!(limit_reached_at.elapsed() < INTERVAL, "the cleaner rested");
+        };
+        tokio::select! {
+            () = cleaner => panic!("the cleaner has stopped"),
+            () = observer => {}
+        }
+    });
+    drop(runtime);
+    node.shut_down(process);
+}

@@ -100,10 +100,10 @@ struct Args {
     /// steady-state trial fails. Defaults to 15, or to 50 with a steady-state benchmark.
     #[arg(long, value_name = "GB", value_parser = parse_positive)]
     disk_gb: Option<f64>,
-    /// Measures nothing, and replaces the figures of the benchmarks page and the README with those of an earlier run.
-    /// FILE defaults to benches/RESULTS.json.
-    #[arg(long, value_name = "FILE", exclusive = true)]
-    publish: Option<Option<PathBuf>>,
+    /// Measures nothing, and replaces the figures of the benchmarks page and the README with those of earlier runs
+    /// of one commit. FILE defaults to benches/RESULTS.json.
+    #[arg(long, value_name = "FILE", num_args = 0.., exclusive = true)]
+    publish: Option<Vec<PathBuf>>,
     /// A file to which each trial is appended. Successful trials that it has for this commit are not repeated.
     /// Defaults to `$MERIDIAN_BUILD/bench.jsonl` with --full or --steady.
     #[arg(long, value_name = "FILE")]
@@ -280,9 +280,10 @@ async fn async_main(args: Args) -> Result<i32, BenchError> {
         }
         return Ok(0);
     }
-    if let Some(path) = &args.publish {
-        let path = path.clone().unwrap_or_else(|| tools::crate_dir().join("RESULTS.json"));
-        return results::publish_results_to_docs(&path, &tools::crate_dir().join("..")).map(|()| 0);
+    if let Some(paths) = &args.publish {
+        let default_path = tools::crate_dir().join("RESULTS.json");
+        let (first, others) = paths.split_first().unwrap_or((&default_path, &[]));
+        return results::publish_results_to_docs(first, others, &tools::crate_dir().join("..")).map(|()| 0);
     }
     let mut sigterm = signal(SignalKind::terminate()).map_err(wrap_io_error("listen for SIGTERM"))?;
     let mut sigint = signal(SignalKind::interrupt()).map_err(wrap_io_error("listen for SIGINT"))?;

@@ -1,6 +1,6 @@
 //! Writes a report with its charts and raw results, and copies a report into the manual.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::{Report, charts};
 use crate::error::{BenchError, wrap_io_error};
@@ -27,14 +27,20 @@ pub fn write_report(results: &RunResults, path: &Path) -> Result<(), BenchError>
 }
 
 /// Replaces the figures of the benchmarks page and the README, in the checkout `root`, with those of the raw results
-/// in `json_path`.
+/// in `json_path` and `other_paths`.
 ///
 /// # Errors
-/// Fails if the results lack the main figures, or if a page has no markers.
-pub fn publish_results_to_docs(json_path: &Path, root: &Path) -> Result<(), BenchError> {
-    let results: RunResults = serde_json::from_str(&read_text_file(json_path)?).map_err(|error| {
-        BenchError::other(format!("{} has no valid results: {error}", json_path.display()))
-    })?;
+/// Fails if the results do not belong together or lack the main figures, or if a page has no markers.
+pub fn publish_results_to_docs(
+    json_path: &Path,
+    other_paths: &[PathBuf],
+    root: &Path,
+) -> Result<(), BenchError> {
+    let mut results = read_results(json_path)?;
+    for path in other_paths {
+        add_results(&mut results, read_results(path)?)
+            .map_err(|reason| BenchError::other(format!("cannot add {}: {reason}", path.display())))?;
+    }
     let report = Report::new(&results);
     let headline = report.render_headline().ok_or_else(|| {
         BenchError::other(format!(
@@ -50,6 +56,38 @@ pub fn publish_results_to_docs(json_path: &Path, root: &Path) -> Result<(), Benc
     let chart_dir = root.join("docs/images/benchmarks");
     let _ = std::fs::remove_dir_all(&chart_dir);
     write_charts(&report, &chart_dir)
+}
+
+fn read_results(path: &Path) -> Result<RunResults, BenchError> {
+    serde_json::from_str(&read_text_file(path)?)
+        .map_err(|error| BenchError::other(format!("{} has no valid results: {error}", path.display())))
+}
+
+/// Adds another run's benchmarks. Each ratio must come from one run, so no benchmark may be in both.
+fn add_results(results: &mut RunResults, other: RunResults) -> Result<(), String> {
+    let describe = |run: &RunResults| {
+        format!(
+            "commit {} on {} cores ({})",
+            run.machine.git_commit, run.machine.cores, run.machine.cpu_model
+        )
+    };
+    if describe(results) != describe(&other) {
+        return Err(format!("it measured {}; repeat it with {}", describe(&other), describe(results)));
+    }
+    let is_known = |name: &str| results.records.iter().any(|record| record.benchmark_name == name);
+    if let Some(record) = other.records.iter().find(|record| is_known(&record.benchmark_name)) {
+        return Err(format!("an earlier file also has {}; name only one of them", record.benchmark_name));
+    }
+    for (known, added) in [
+        (&mut results.competitor_versions, other.competitor_versions),
+        (&mut results.warnings, other.warnings),
+    ] {
+        known.retain(|text| !added.contains(text));
+        known.extend(added);
+    }
+    results.records.extend(other.records);
+    results.run_secs += other.run_secs;
+    Ok(())
 }
 
 fn replace_generated_text(path: &Path, text: &str) -> Result<(), BenchError> {

@@ -21,6 +21,8 @@ pub const MERIDIAN_SETTINGS: &str = "\n[storage]\nretention_check_every = \"1s\"
 const WARM_UP_LOADS_PER_MEASURED_PERIOD: u32 = 12;
 /// A fixed-rate load warms up for its measured period divided by this number: 15 s by default.
 const FIXED_RATE_WARM_UPS_PER_MEASURED_PERIOD: u32 = 4;
+/// A warm-up that is too slow to reach the retention limit ends after this many loads.
+const MIN_WARM_UP_LOADS: usize = 6;
 /// Interval between checks of the free disk space.
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A trial fails at this share of its disk budget. The rest is for what is written until the servers are killed.
@@ -69,7 +71,7 @@ async fn warm_up_and_measure(
     let measured_period = bench.timings.measured_period / WARM_UP_LOADS_PER_MEASURED_PERIOD;
     let warm_up = BenchRunner { timings: BenchTimings { measured_period, ..bench.timings }, ..*bench };
     let (mut events, mut rates) = (0, Vec::new());
-    while rates.len() < MAX_WARM_UP_LOADS && unsteady_reason(&rates, events, load).is_some() {
+    while can_still_turn_over(rates.len(), events, load) && unsteady_reason(&rates, events, load).is_some() {
         let outcome =
             Box::pin(warm_up.measure_phase("warm-up", cluster, topology, load, (stream, events))).await?;
         events += outcome.total_events;
@@ -79,6 +81,13 @@ async fn warm_up_and_measure(
     let outcome = bench.measure_publish(cluster, topology, load, (stream, events)).await?;
     let invalid_reason = unsteady_reason(&rates, events, load);
     Ok(CaseOutcome { invalid_reason, warm_up_load_events: events, warm_up_load_rates: rates, ..outcome })
+}
+
+/// Returns whether a warm-up has loads left, and is fast enough to write twice the retention limit with them.
+fn can_still_turn_over(loads: usize, events: u64, load: PublishLoad) -> bool {
+    loads < MIN_WARM_UP_LOADS
+        || (loads < MAX_WARM_UP_LOADS
+            && has_turned_over(events * MAX_WARM_UP_LOADS as u64 / loads as u64, load))
 }
 
 /// Returns why a warm-up with these rates and this many events has not reached a steady state, or `None` if it has.
@@ -113,6 +122,16 @@ pub fn free_disk_bytes(dir: &Path) -> Result<u64, BenchError> {
 mod tests {
     use super::*;
     use crate::plan::BatchMode;
+
+    #[test]
+    fn warm_up_ends_early_if_retention_is_out_of_reach() {
+        let load = PublishLoad::at_full_speed(BatchMode::Batched, None);
+        let progress = [(0, 0), (5, 1), (6, 500_000), (6, 510_000), (MAX_WARM_UP_LOADS, 9_000_000)];
+        assert_eq!(
+            progress.map(|(loads, events)| can_still_turn_over(loads, events, load)),
+            [true, true, false, true, false]
+        );
+    }
 
     #[test]
     fn steady_state_needs_a_level_rate_and_active_retention() {

@@ -22,6 +22,9 @@ use crate::text::format_number;
 const BACKGROUND_CPU_WARNING_CORES: f64 = 0.25;
 /// A trial is flagged if the CPU's speed, relative to its median over the run, was outside this range.
 const NORMAL_RELATIVE_CPU_SPEED: std::ops::Range<f64> = 0.75..1.33;
+/// The cases whose rates the headline compares.
+const HEADLINE_CASES: [&str; 4] =
+    ["meridian", "kafka-throughput", "jetstream-lazy", "jetstream-lazy-batched"];
 const LATENCY_CURVE_NOTE: &str = "\nA case's name ends with its offered events per second. *Lag* is the end-to-end latency to a \
                                   consumer in the same region.\nKafka uses TLS only between its brokers, so it does less work than the others.";
 
@@ -116,10 +119,11 @@ impl<'a> Report<'a> {
             .records
             .iter()
             .filter(|record| names.contains(&record.benchmark_name.as_str()))
+            .filter(|record| HEADLINE_CASES.contains(&record.case_name.as_str()))
             .filter(|record| record.result.as_ref().is_ok_and(|outcome| outcome.invalid_reason.is_some()))
             .count();
         if unsteady_count > 0 {
-            text += &format!(" Of these benchmarks' trials, {unsteady_count} did not reach a steady state.");
+            text += &format!(" Of these trials, {unsteady_count} did not reach a steady state.");
         }
         Some(text)
     }

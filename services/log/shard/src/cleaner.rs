@@ -298,6 +298,16 @@ impl VolumeCleaner {
         }
     }
 
+    /// Returns whether `file` is scanned and has almost no frames to rewrite. A pass that ended now would waste that scan.
+    pub fn is_quick_to_compact(&self, file: u64) -> bool {
+        // Allow for an error of 5 % in the estimate of a file's frame bytes.
+        let is_dead = |dead: &DeadBytes| {
+            self.disk_pressure.is_at_least_fraction_of_file(dead.bytes + dead.bytes / 20, 1)
+        };
+        self.file_scans.has_scan(file)
+            && self.reader.index().dead_bytes_by_file().get(&file).is_some_and(is_dead)
+    }
+
     /// Returns the delay before the next scan, given that the last one took `elapsed`.
     pub fn next_scan_delay(&self, elapsed: Duration) -> Duration {
         let min_scan_interval = self.config.lane_scan_interval;

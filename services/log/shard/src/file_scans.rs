@@ -8,7 +8,10 @@ use std::thread;
 
 use meridian_storage::{ScannedFile, VolumeReader, lower_thread_priority};
 
-const MAX_CONCURRENT_SCANS: usize = 8;
+/// The lowest and highest limit on concurrent scans.
+const CONCURRENT_SCAN_BOUNDS: (usize, usize) = (8, 32);
+/// The write rate that one scan keeps up with on a saturated disk, in bytes per second, with a margin.
+const WRITE_RATE_PER_SCAN: f64 = 16e6;
 /// Limits the memory of the waiting results. A file with more entries is scanned when its turn comes.
 const MAX_ENTRIES_SCANNED_AHEAD: usize = 8192;
 
@@ -25,8 +28,8 @@ impl FileScans {
         queue: &[u64],
         is_urgent: bool,
     ) -> Option<ScannedFile> {
-        let files: Vec<u64> =
-            queue.iter().copied().skip_while(|other| *other != file).take(MAX_CONCURRENT_SCANS).collect();
+        let limit = concurrent_scan_limit(volume.scheduler().write_bytes_per_sec());
+        let files: Vec<u64> = queue.iter().copied().skip_while(|other| *other != file).take(limit).collect();
         if !self.0.contains_key(&file) && files.len() > 1 {
             thread::scope(|scope| {
                 let spawn_scan = |file: u64| {
@@ -46,5 +49,26 @@ impl FileScans {
             });
         }
         self.0.remove(&file).flatten()
+    }
+
+    /// Returns whether a complete scan of `file` is waiting.
+    pub fn has_scan(&self, file: u64) -> bool {
+        self.0.get(&file).is_some_and(Option::is_some)
+    }
+}
+
+/// Only heavy writes raise the limit, because more scans also delay publishes more.
+fn concurrent_scan_limit(write_bytes_per_sec: f64) -> usize {
+    let (min, max) = CONCURRENT_SCAN_BOUNDS;
+    ((write_bytes_per_sec / WRITE_RATE_PER_SCAN) as usize).clamp(min, max)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heavy_writes_allow_more_scans() {
+        assert_eq!([0.0, 100e6, 320e6, 5e9].map(concurrent_scan_limit), [8, 8, 20, 32]);
     }
 }

@@ -596,9 +596,8 @@ impl ShardHost {
             // Polling consumes the request, so repeat it.
             let request = futures::FutureExt::now_or_never(self.cleanup_trigger.notified());
             let is_pass_requested = request.inspect(|()| self.trigger_cleanup()).is_some();
-            if compaction_start.elapsed()
-                > cleaner.lock().compaction_time_limit(*scan_delay, is_pass_requested)
-            {
+            let time_limit = cleaner.lock().compaction_time_limit(*scan_delay, is_pass_requested);
+            if compaction_start.elapsed() > time_limit && !cleaner.lock().is_quick_to_compact(file) {
                 // The limit only makes room for a retention check. A rest would let the backlog grow.
                 self.trigger_cleanup();
                 break;

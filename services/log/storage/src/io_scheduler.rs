@@ -46,6 +46,11 @@ impl IoScheduler {
         }
     }
 
+    /// Returns the bytes per second that were written recently, without those of background work.
+    pub fn write_bytes_per_sec(&self) -> f64 {
+        self.0.lock().write_bytes_per_sec_at(Instant::now())
+    }
+
     /// Records a round with `bytes` of frames that are not background work.
     pub(crate) fn record_write(&self, bytes: u64, now: Instant) {
         self.0.lock().record_write(bytes, now);
@@ -62,9 +67,13 @@ struct Schedule {
 
 impl Schedule {
     fn record_write(&mut self, bytes: u64, now: Instant) {
-        let elapsed = self.last_write_at.replace(now).map_or(0.0, |last| (now - last).as_secs_f64());
-        self.write_bytes_per_sec *= (-elapsed / WRITE_RATE_WINDOW_SECS).exp();
-        self.write_bytes_per_sec += bytes as f64 / WRITE_RATE_WINDOW_SECS;
+        self.write_bytes_per_sec = self.write_bytes_per_sec_at(now) + bytes as f64 / WRITE_RATE_WINDOW_SECS;
+        self.last_write_at = Some(now);
+    }
+
+    fn write_bytes_per_sec_at(&self, now: Instant) -> f64 {
+        let elapsed = self.last_write_at.map_or(0.0, |last| (now - last).as_secs_f64());
+        self.write_bytes_per_sec * (-elapsed / WRITE_RATE_WINDOW_SECS).exp()
     }
 
     fn pause_after(&mut self, step: BackgroundStep, started_at: Instant, now: Instant) -> Duration {

@@ -18,6 +18,32 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     digest.finalize() as u32
 }
 
+/// Returns the CRC-32C of two consecutive parts, given their CRCs and the length of the second.
+///
+/// The CRC libraries square a matrix for each bit of the length, which is much slower.
+pub fn crc32c_combine(first_crc: u32, second_crc: u32, second_len: usize) -> u32 {
+    // Each byte of the second part multiplies the first CRC by x^8.
+    let (mut crc, mut factor, mut len) = (first_crc, 1 << 23, second_len);
+    while len > 0 {
+        if len & 1 == 1 {
+            crc = multiply_polynomials(crc, factor);
+        }
+        (factor, len) = (multiply_polynomials(factor, factor), len >> 1);
+    }
+    crc ^ second_crc
+}
+
+/// Multiplies modulo the polynomial of CRC-32C. The highest bit is the coefficient of x^0.
+fn multiply_polynomials(left: u32, mut right: u32) -> u32 {
+    const POLYNOMIAL: u32 = 0x82f6_3b78;
+    let mut product = 0;
+    for bit in (0..32).rev() {
+        product ^= right * ((left >> bit) & 1);
+        right = (right >> 1) ^ (POLYNOMIAL * (right & 1));
+    }
+    product
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -38,6 +64,11 @@ mod tests {
             let expected = bitwise_crc32c(bytes);
             assert_eq!(crc32c(bytes), expected, "{len} bytes");
             assert_eq!(crc32c_append(crc32c(head), tail), expected, "{len} bytes in two parts");
+            assert_eq!(
+                crc32c_combine(crc32c(head), crc32c(tail), tail.len()),
+                expected,
+                "{len} bytes combined"
+            );
         }
     }
 }

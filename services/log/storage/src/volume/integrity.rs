@@ -4,7 +4,8 @@
 //! Each frame header holds its payload's CRC, so the round's CRC can be recomputed without the payloads. This also
 //! detects stale entries: after a dropped write, a recycled file may show older entries that look intact.
 
-use crc32c::{crc32c_append, crc32c_combine};
+use crc32c::crc32c_append;
+use meridian_types::checksum::crc32c_combine;
 
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::record::{MIN_RECORD_KIND_BYTE, VOLUME_RECORD_BYTES};

@@ -107,7 +107,7 @@ fn shows_figures_of_invalid_trials_and_lists_failures() {
     let report = Report::new(&results);
     let text = report.render(None);
     for line in [
-        "| `lag-5000` | ack p99, ms | 17.0 | JetStream: – | – † | ≤ 1.5 | **no result** |",
+        "| `lag-5000` | ack p99, ms | 17.0 | JetStream: – | – † | ≤ 2 | **no result** |",
         "| Meridian † | 1 | 17.0 | 1.00 |",
         "- Meridian, trial 1: invalid: sender late.",
         "- JetStream, trial 1: **failed**: it ended.",

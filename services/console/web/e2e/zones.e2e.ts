@@ -23,7 +23,8 @@ async function startCluster(regions: string[], zones: string[]): Promise<TestClu
 
 test("shows another region's zones, and pauses and resumes its balancing", async () => {
   const cluster = await startCluster(['us', 'eu'], ['az1', 'az2', 'az3']);
-  const isPaused = (region: string) => /paused/i.test(cluster.run(['balance', 'status', '--region', region]));
+  const isPaused = (region: string) =>
+    JSON.parse(cluster.run(['balance', 'status', '--region', region, '--json']))[0].state === 'paused';
   const { page, errors } = await open(browser, `${cluster.console}/regions/eu`);
   await page.getByText('survives the loss of a zone').waitFor();
   await page.getByRole('row', { name: /^eu-2 .*az2/ }).waitFor();

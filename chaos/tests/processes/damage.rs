@@ -179,6 +179,11 @@ fn verify_locates_damage_and_another_region_repairs_it() {
     assert_eq!(wait_repaired(&cluster, "eu"), 1);
     assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).common_event_count, EVENTS_PER_PUBLISH + 10);
 
+    // Until the node has retired the damaged file, the event can have two copies.
+    wait_until("the damaged file is removed", TIMEOUT, || {
+        if location.0.exists() { Err(format!("{} exists", location.0.display())) } else { Ok(()) }
+    });
+
     // Damage the repaired frame too, and this time check the human-readable output.
     let repaired_location = event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER);
     assert_ne!(repaired_location, location);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meridian_files::find_log_that_hangs_rocksdb;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
-use rocksdb::{DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
+use rocksdb::{DB, DBCompactionStyle, DBRecoveryMode, Options, WriteBatch, WriteOptions};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::anchor::AnchorFile;
@@ -289,6 +289,8 @@ pub(super) fn db_options(create: bool) -> Options {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_write_buffer_size(MEMTABLE_BYTES);
     options.set_max_total_wal_size(8 * MEMTABLE_BYTES as u64);
+    // Each start flushes one small file. Levelled compaction would never merge these, because their keys do not overlap.
+    options.set_compaction_style(DBCompactionStyle::Universal);
     options.set_keep_log_file_num(2);
     options.set_max_open_files(64);
     options

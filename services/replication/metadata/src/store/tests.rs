@@ -13,11 +13,12 @@ use openraft::storage::{
 };
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, StorageError};
+use rocksdb::{DB, DBCompactionStyle, IteratorMode, WaitForCompactOptions};
 use tempfile::TempDir;
 use uuid::Uuid;
 
 use super::StoreError;
-use super::disk::SPACE_PROBE_FILE;
+use super::disk::{SPACE_PROBE_FILE, db_options};
 use super::log::LogStore;
 use super::machine::StateMachineStore;
 use super::open::{NodeIdentity, RaftStore};
@@ -175,6 +176,32 @@ async fn truncation_survives_reopen() {
             .last_log_id
             .is_none()
     );
+}
+
+#[test]
+fn restarts_do_not_accumulate_table_files() {
+    let dir = TempDir::new().unwrap();
+    let mut entry_count = 0u8;
+    let mut most_files_in_restarts = |style: Option<DBCompactionStyle>| {
+        let mut options = db_options(true);
+        style.into_iter().for_each(|style| options.set_compaction_style(style));
+        let restart = |_| {
+            let db = DB::open(&options, dir.path()).unwrap();
+            db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
+            assert_eq!(
+                db.iterator(IteratorMode::Start).map(Result::unwrap).count(),
+                usize::from(entry_count)
+            );
+            db.put([entry_count], "entry").unwrap();
+            entry_count += 1;
+            db.live_files().unwrap().len()
+        };
+        (0..12).map(restart).skip(6).max().unwrap()
+    };
+    // Releases up to 0.3.0 use levels, and must be able to open the log after a rollback.
+    assert_eq!(most_files_in_restarts(Some(DBCompactionStyle::Level)), 11);
+    assert!(most_files_in_restarts(None) <= 5);
+    most_files_in_restarts(Some(DBCompactionStyle::Level));
 }
 
 #[test]

@@ -2,14 +2,48 @@
 //! readers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use meridian_metadata::catalog::Catalog;
+use meridian_reads::remote_ranges::RemoteOffsetRange;
 use meridian_region::Gap;
+use meridian_region::tier_coverage::subtract_ranges;
 use meridian_types::{Lane, Offset, RegionName};
 use parking_lot::Mutex;
 
-/// The regions that store the events missing in each gap, keyed by the gap's lane and first offset.
-type RegionsByGap = BTreeMap<(Lane, Offset), BTreeSet<RegionName>>;
+/// The other regions that store the events of one gap.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct GapHolders {
+    /// The regions that have all of the events.
+    whole: BTreeSet<RegionName>,
+    /// The regions that have some of them, or did not answer.
+    possible: BTreeSet<RegionName>,
+}
+
+impl GapHolders {
+    /// A region has all of the gap if it has the offsets from `required_start`. `silent` lists the regions with a node
+    /// that did not report its `ranges`.
+    pub fn new(
+        gap: Range<Offset>,
+        required_start: Offset,
+        ranges: &[RemoteOffsetRange],
+        silent: BTreeSet<RegionName>,
+    ) -> Self {
+        let mut holders = Self { whole: BTreeSet::new(), possible: silent };
+        for range in ranges {
+            let stored = subtract_ranges(Some(range.start_offset..range.end_offset), &range.gaps);
+            if stored.iter().any(|part| part.start <= required_start && part.end >= gap.end) {
+                holders.whole.insert(range.region.clone());
+            } else if stored.iter().any(|part| part.start < gap.end && part.end > gap.start) {
+                holders.possible.insert(range.region.clone());
+            }
+        }
+        holders
+    }
+}
+
+/// The holders of each gap, by the gap's lane and first offset.
+type RegionsByGap = BTreeMap<(Lane, Offset), GapHolders>;
 
 /// Caches which other regions store the events that this region is missing.
 #[derive(Default)]
@@ -18,7 +52,8 @@ pub struct RegionsByGapCache(Mutex<RegionsByGap>);
 impl RegionsByGapCache {
     /// Returns the regions that store every event missing in `gap`.
     pub fn regions_holding(&self, catalog: &Catalog, gap: &Gap) -> BTreeSet<RegionName> {
-        let mut holders = self.0.lock().get(&(gap.lane, gap.start_offset)).cloned().unwrap_or_default();
+        let cached = self.0.lock().get(&(gap.lane, gap.start_offset)).map(|holders| holders.whole.clone());
+        let mut holders = cached.unwrap_or_default();
         // A gap that is being filled changes faster than the cache.
         let has_in_bucket = |region| {
             let tier = catalog.tiers().lane(gap.lane, region);
@@ -30,8 +65,52 @@ impl RegionsByGapCache {
         holders
     }
 
+    /// Returns the regions whose removal might lose events of `gap`. Until the first answers arrive, that is any region.
+    pub fn possible_sole_holders(&self, catalog: &Catalog, gap: &Gap) -> BTreeSet<RegionName> {
+        let holders = self.regions_holding(catalog, gap);
+        match (holders.len(), self.0.lock().get(&(gap.lane, gap.start_offset))) {
+            (0, None) => catalog.event_storing_regions().map(|row| row.name.clone()).collect(),
+            (0, Some(cached)) => cached.possible.clone(),
+            (1, _) => holders,
+            _ => BTreeSet::new(),
+        }
+    }
+
     /// Replaces all cached entries with the regions' latest reports.
     pub fn replace_all(&self, holders: RegionsByGap) {
         *self.0.lock() = holders;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn region_holds_only_the_offsets_outside_its_own_gaps() {
+        let names = |names: &[&str]| names.iter().map(|name| RegionName::new(*name).unwrap()).collect();
+        let range = |region: &str, start, gap: Range<u64>| RemoteOffsetRange {
+            region: RegionName::new(region).unwrap(),
+            node: NodeId(1),
+            start_offset: Offset(start),
+            end_offset: Offset(30),
+            gaps: vec![Offset(gap.start)..Offset(gap.end)],
+        };
+        let ranges = [
+            range("earlier-gap", 0, 5..10),
+            range("same-gap", 0, 10..20),
+            range("shorter-gap", 0, 10..15),
+            range("starts-inside", 19, 25..26),
+            range("starts-after", 20, 25..26),
+        ];
+        assert_eq!(
+            GapHolders::new(Offset(10)..Offset(20), Offset(10), &ranges, names(&["silent"])),
+            GapHolders {
+                whole: names(&["earlier-gap"]),
+                possible: names(&["shorter-gap", "silent", "starts-inside"])
+            }
+        );
     }
 }

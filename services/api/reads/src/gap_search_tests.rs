@@ -36,7 +36,13 @@ fn split(
 
 fn remote_range(start: u64, end: u64) -> RemoteOffsetRange {
     let region = RegionName::new("us".to_owned()).unwrap();
-    RemoteOffsetRange { region, node: NodeId(1), start_offset: Offset(start), end_offset: Offset(end) }
+    RemoteOffsetRange {
+        region,
+        node: NodeId(1),
+        start_offset: Offset(start),
+        end_offset: Offset(end),
+        gaps: Vec::new(),
+    }
 }
 
 /// Starts a search for the offsets from 10 to 100.

@@ -4,6 +4,7 @@
 //! Nodes that were recently unreachable are skipped, so that they do not delay readers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use futures::future::join_all;
 use meridian_region::{Gap, GapStatus, unfilled_gaps};
@@ -21,6 +22,8 @@ pub struct RemoteOffsetRange {
     pub node: NodeId,
     pub start_offset: Offset,
     pub end_offset: Offset,
+    /// The lane's gaps in that region. Release 0.3.0 reports none.
+    pub gaps: Vec<Range<Offset>>,
 }
 
 /// For each lane, the offset ranges that must be read from other regions.
@@ -87,19 +90,30 @@ impl ReadRouter {
         shards: &BTreeSet<ShardId>,
         since: Option<Timestamp>,
     ) -> RemoteOffsetRanges {
+        self.remote_ranges_and_silent_regions(stream, shards, since).await.0
+    }
+
+    /// Like [`Self::remote_offset_ranges`], and also returns the regions with a node that did not answer.
+    pub async fn remote_ranges_and_silent_regions(
+        &self,
+        stream: StreamId,
+        shards: &BTreeSet<ShardId>,
+        since: Option<Timestamp>,
+    ) -> (RemoteOffsetRanges, BTreeSet<RegionName>) {
         let (state, local_region) = (self.catalog().state(), self.shard_host().local_origin().region);
         if shards.is_empty() {
-            return RemoteOffsetRanges::new();
+            return Default::default();
         }
         // Regions learn of a move at different times, so each node chooses the shards.
         let may_have_moved = state.moves().get(stream).is_some() || state.moves().cleanup(stream).is_some();
         let shards: Vec<ShardId> = if may_have_moved { Vec::new() } else { shards.iter().copied().collect() };
-        let remote_nodes = state
-            .nodes()
-            .filter(|node| node.region != local_region && !self.unreachable_nodes().contains(node.id));
+        let remote_nodes = state.nodes().filter(|node| node.region != local_region);
         let requests = remote_nodes.filter_map(|node| {
             let (region, shards) = (state.region(node.region)?.name.clone(), &shards);
             Some(async move {
+                if self.unreachable_nodes().contains(node.id) {
+                    return (region, node.id, None, Vec::new());
+                }
                 let mut response =
                     self.peers().lane_extents(node.id, stream, shards, since.map(|since| since.0)).await;
                 if matches!(&response, Err(PeerError::Rejected(error)) if is_tier_error(error)) {
@@ -109,27 +123,35 @@ impl ReadRouter {
                         extent.at = Some(extent.start);
                     }
                 }
+                let gaps = response.iter().flat_map(|response| &response.gaps);
+                let gaps: Vec<Gap> = gaps.filter_map(Gap::from_wire).collect();
                 let extents = response
                     .map_err(|_| ())
                     .and_then(|response| extents_from_wire(&response).map_err(|_| ()));
                 if extents.is_err() {
                     self.unreachable_nodes().add(node.id);
                 }
-                (region, node.id, extents.unwrap_or_default())
+                (region, node.id, extents.ok(), gaps)
             })
         });
-        let mut ranges = RemoteOffsetRanges::new();
-        for (region, node, extents) in join_all(requests).await {
+        let (mut ranges, mut silent) = (RemoteOffsetRanges::new(), BTreeSet::new());
+        for (region, node, extents, gaps) in join_all(requests).await {
+            let Some(extents) = extents else {
+                silent.insert(region);
+                continue;
+            };
             for StoredLaneExtent { lane, start_offset, end_offset, offset_at_time, .. } in extents {
                 let start_offset =
                     if since.is_some() { start_offset.max(offset_at_time) } else { start_offset };
                 if start_offset < end_offset {
-                    let range = RemoteOffsetRange { region: region.clone(), node, start_offset, end_offset };
+                    let gaps = gaps.iter().filter(|gap| gap.lane == lane).map(Gap::offsets).collect();
+                    let range =
+                        RemoteOffsetRange { region: region.clone(), node, start_offset, end_offset, gaps };
                     ranges.entry(lane).or_default().push(range);
                 }
             }
         }
-        ranges
+        (ranges, silent)
     }
 
     /// Returns the events of `stream` that this region lacks. A reader that starts at the beginning of the stream, or

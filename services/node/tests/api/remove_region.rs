@@ -9,6 +9,7 @@ use kafka_protocol::messages::{
 };
 use kafka_protocol::protocol::StrBytes;
 use meridian_batch::set_transactional_flag;
+use meridian_node::config::ByteSize;
 use meridian_sdk::residency::active_regions;
 use meridian_sdk::{Client, ClientOptions, Event, Failover, PublisherOptions};
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId, TenantName};
@@ -17,6 +18,8 @@ use meridian_wire::v1::link_service_client::LinkServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
+use crate::link_controls::{pause, resume};
+use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
 use crate::support::*;
 
 fn removal(name: &str) -> v1::RemoveRegionRequest {
@@ -274,4 +277,53 @@ async fn forced_removal_reports_restricted_streams_and_keeps_their_restriction()
     assert_eq!(active_regions(&clinic.get_stream("patients").await.unwrap().regions), ["eu"]);
     clinic.delete_stream("patients").await.unwrap();
     wait_until("the tenant is deleted", async || clinic.delete_tenant("clinic").await.is_ok()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removal_is_rejected_while_the_region_has_the_only_copy_of_missed_events() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap", "sa"], |config| {
+        enable_fast_retention(config);
+        config.storage.held_for_regions = ByteSize(0);
+    })
+    .await;
+    let mut sa = nodes.pop().unwrap();
+    let [us, eu, ap] = &nodes[..] else { unreachable!() };
+    let one_byte = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
+    let region_retention = [("us".to_owned(), one_byte)].into();
+    let settings = Some(v1::StreamSettings { partitions: 1, region_retention, ..Default::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
+    us.streams().create_stream(request).await.unwrap();
+    us.publish_values("a", 0, &["x"]).await;
+    for node in [eu, ap] {
+        wait_for_offset_range(node, "a", 0, 1).await;
+        pause(node).await;
+    }
+    for _ in 0..10 {
+        us.publish_values("a", 0, &["y"]).await;
+    }
+    wait_for_offset_range(&sa, "a", 0, 11).await;
+    sa.request_stop();
+    sa.wait_stopped().await;
+    wait_for_offset_range(us, "a", 10, 11).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    for node in [eu, ap] {
+        resume(node).await;
+    }
+    tokio::time::sleep(Duration::from_secs(120)).await;
+
+    // Both regions have the same gap inside their lane, so neither holds the other's events.
+    let holders = async || {
+        let gaps = eu.cluster().list_gaps(v1::ListGapsRequest::default()).await.unwrap().into_inner().gaps;
+        Vec::from_iter(gaps.into_iter().map(|gap| (gap.first, gap.next, gap.held_by.join(","))))
+    };
+    assert_eq!(holders().await, [(1, 10, String::new())]);
+    assert_eq!(eu.read_metric("meridian_gap_events{region=\"eu\"}").await, 9);
+    assert_reason(remove(eu, removal("sa")).await, Reason::CatalogRefused, "sa has not answered");
+
+    sa.restart().await;
+    wait_until("eu finds its events", async || holders().await == [(1, 10, "sa".to_owned())]).await;
+    assert_reason(remove(eu, removal("sa")).await, Reason::CatalogRefused, "sa has the only copy");
+    remove_when_ready(eu, v1::RemoveRegionRequest { discard_history: true, ..removal("sa") }).await;
+    eu.wait_for_region_state("sa", v1::RegionState::Removed).await;
 }

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{self, NodeLogReport, ReplicaLogReport};
+use meridian_metadata::catalog::{self, NodeLogReport, RegionRow, ReplicaLogReport};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_region::tier_coverage::{is_tiered_elsewhere, ranges_tiered_elsewhere, subtract_ranges};
 use meridian_region::{Gap, GapStatus};
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{NodeId, RegionId, Seq, ShardId};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 
 use super::tier_drain::{TierGaps, missing_order_prefixes};
 use crate::admin::Admin;
@@ -55,6 +55,10 @@ pub async fn check_region_drained(
     catalog::check_region_drained(&state, region, revision, &reports, &is_included)?;
     let discards_history =
         state.region(region).and_then(|row| row.removal).is_some_and(|removal| removal.discards_history);
+    if let Some(row) = state.region(region).filter(|row| row.removal.is_some() && !discards_history) {
+        check_not_only_copy_of_gaps(row, &responses)
+            .map_err(|error| format!("an operator: {}", error.message))?;
+    }
     if discards_history || state.tiers().store_id(region).is_none() {
         return Ok(());
     }
@@ -63,6 +67,23 @@ pub async fn check_region_drained(
     barrier.map_err(|_| "a majority of the catalog's voters".to_owned())?;
     let state = admin.catalog().state();
     TierGaps::from_reports(&state, &responses).check_drained(&state, region, is_included)
+}
+
+/// Fails if `region` may have the only copy of events that are missing (a gap) in another region.
+pub(super) fn check_not_only_copy_of_gaps(
+    region: &RegionRow,
+    reports: &LogEndsByNode,
+) -> Result<(), ApiError> {
+    if !reports.values().flat_map(|report| &report.sole_gap_holders).any(|name| name == region.name.as_str())
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot remove region {}: it may have the only copy of events that the other regions missed (see `meridian gap \
+         list`); back up the streams if you need those events, then use --discard-history",
+        region.name
+    );
+    Err(ApiError::new(Reason::CatalogRefused, message))
 }
 
 /// Queries the log ends of every node in the regions that `is_asked` selects. If `lanes_of` is set, the nodes also
@@ -170,12 +191,11 @@ pub(crate) async fn local_log_ends(
             && subtract_ranges(Some(gap.offsets()), &ranges_tiered_elsewhere(&state, gap.lane, region))
                 .is_empty()
     };
-    let gap_holders =
+    let lasting_gaps =
         gaps.iter().filter(|(gap, status)| *status == GapStatus::WithinRetention && !is_being_filled(gap));
-    let sole_gap_holders: BTreeSet<String> = gap_holders
-        .map(|(gap, _)| admin.regions_by_gap().regions_holding(&state, gap))
-        .filter(|holders| holders.len() == 1)
-        .flatten()
+    let sole_gap_holders: BTreeSet<String> = lasting_gaps
+        .flat_map(|(gap, _)| admin.regions_by_gap().possible_sole_holders(&state, gap))
+        .filter(|name| *name != admin.local_node().region)
         .map(|region| region.to_string())
         .collect();
     Ok(v1::ReadLogEndsResponse {

@@ -13,7 +13,7 @@ use meridian_types::{NodeId, RegionId, ShardId, ShardNo, counted, listed};
 use meridian_wire::v1::consequence::Kind;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::drain::{check_region_drained, query_log_ends};
+use super::drain::{check_not_only_copy_of_gaps, check_region_drained, query_log_ends};
 use super::losses::{forced_removal_consequences, is_node_in_region, last_surviving_seqs, removal_report};
 use super::topology_messages::region_to_wire;
 use crate::admin::Admin;
@@ -51,7 +51,10 @@ pub(super) async fn remove_region(
     } else if region.removal.is_none() {
         check_region_removable(&state, &region, discard_history)?;
         if !discard_history {
-            check_not_only_copy_of_gaps(admin, &region).await?;
+            check_not_only_copy_of_gaps(
+                &region,
+                &query_log_ends(admin, |other| other != region.id, None).await,
+            )?;
         }
     }
     admin.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
@@ -64,22 +67,6 @@ pub(super) async fn remove_region(
     Ok(removal_to_wire(
         &*commit_removal_step(admin, region.id, RegionRemovalStep::Begin { discard_history }).await?,
     ))
-}
-
-/// Fails if `region` holds the only copy of events that are missing (a gap) in another region.
-async fn check_not_only_copy_of_gaps(admin: &Admin, region: &RegionRow) -> Result<(), ApiError> {
-    let id = region.id;
-    let reports = query_log_ends(admin, |other| other != id, None).await;
-    if !reports.values().flat_map(|report| &report.sole_gap_holders).any(|name| name == region.name.as_str())
-    {
-        return Ok(());
-    }
-    let message = format!(
-        "cannot remove region {}: it has the only copy of events that the other regions missed (see `meridian gap \
-         list`); back up the streams if you need those events, then use --discard-history",
-        region.name
-    );
-    Err(ApiError::new(Reason::CatalogRefused, message))
 }
 
 async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRemoval, ApiError> {

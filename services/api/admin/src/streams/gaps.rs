@@ -13,8 +13,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::MissedTickBehavior;
 
 use crate::admin::Admin;
+use crate::gap_holders::GapHolders;
 use meridian_reads::local_replicas::run_blocking;
-use meridian_reads::remote_ranges::RemoteOffsetRange;
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_transport::metrics::RegionLabel;
 use meridian_transport::pages::PageCapacity;
@@ -122,7 +122,8 @@ impl Admin {
             let mut gap_holders_by_stream = BTreeMap::new();
             for (stream, gaps) in gaps_by_stream {
                 let shards = gaps.iter().filter_map(|gap| self.reads().shard_of(gap.lane)).collect();
-                let remote_ranges = self.reads().remote_offset_ranges(stream, &shards, None).await;
+                let (remote_ranges, silent) =
+                    self.reads().remote_ranges_and_silent_regions(stream, &shards, None).await;
                 let retention_cutoff = self.reads().retention_cutoff_time(stream).unwrap_or_default();
                 for gap in gaps {
                     let Gap { lane, start_offset, end_offset, .. } = gap;
@@ -131,14 +132,9 @@ impl Admin {
                     let is_expiring = gap.cause != GapCause::NeverReceived
                         && gap.earliest_event_received_at() < retention_cutoff;
                     let required_start = if is_expiring { end_offset } else { start_offset };
-                    let covers_gap = |range: &&RemoteOffsetRange| {
-                        range.start_offset <= required_start && range.end_offset >= end_offset
-                    };
-                    let covering_ranges = remote_ranges.get(&lane).into_iter().flatten().filter(covers_gap);
-                    gap_holders_by_stream.insert(
-                        (lane, start_offset),
-                        covering_ranges.map(|range| range.region.clone()).collect(),
-                    );
+                    let ranges = remote_ranges.get(&lane).map_or(&[][..], Vec::as_slice);
+                    let holders = GapHolders::new(gap.offsets(), required_start, ranges, silent.clone());
+                    gap_holders_by_stream.insert((lane, start_offset), holders);
                 }
             }
             self.regions_by_gap().replace_all(gap_holders_by_stream);

@@ -283,12 +283,16 @@ impl Export {
             Kind::Group => {
                 for row in &listing.groups {
                     let kind = if row.queue.is_some() { "queue" } else { "consumer group" };
-                    let stream = stream_name(&row.stream);
+                    let (stream, mut fields) = (stream_name(&row.stream), row.clone());
+                    // The default stays implicit, because the queues of provider 0.2.0 have no `scope`.
+                    if row.queue.is_some() && row.scope() == v1::GroupScope::Region {
+                        fields.set_scope(v1::GroupScope::Unspecified);
+                    }
                     self.add(
                         kind,
                         format!("{tenant}/{stream}@{}", row.group),
                         &[in_tenant, ("stream", stream)],
-                        row,
+                        &fields,
                         true,
                     );
                 }

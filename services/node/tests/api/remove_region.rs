@@ -288,7 +288,8 @@ async fn removal_is_rejected_while_the_region_has_the_only_copy_of_missed_events
     })
     .await;
     let mut sa = nodes.pop().unwrap();
-    let [us, eu, ap] = &nodes[..] else { unreachable!() };
+    let [us, eu, ap] = &mut nodes[..] else { unreachable!() };
+    let (eu, ap) = (&*eu, &*ap);
     let one_byte = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
     let region_retention = [("us".to_owned(), one_byte)].into();
     let settings = Some(v1::StreamSettings { partitions: 1, region_retention, ..Default::default() });
@@ -306,11 +307,15 @@ async fn removal_is_rejected_while_the_region_has_the_only_copy_of_missed_events
     sa.request_stop();
     sa.wait_stopped().await;
     wait_for_offset_range(us, "a", 10, 11).await;
-    tokio::time::sleep(Duration::from_secs(30)).await;
+    // Mirrors can read an expired event until it has left the volume's files and the node's memory.
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    us.request_stop();
+    us.wait_stopped().await;
+    us.restart().await;
     for node in [eu, ap] {
         resume(node).await;
     }
-    tokio::time::sleep(Duration::from_secs(120)).await;
+    tokio::time::sleep(Duration::from_secs(30)).await;
 
     // Both regions have the same gap inside their lane, so neither holds the other's events.
     let holders = async || {

@@ -196,12 +196,12 @@ fn restarts_do_not_accumulate_table_files() {
             entry_count += 1;
             db.live_files().unwrap().len()
         };
-        (0..12).map(restart).skip(6).max().unwrap()
+        (0..12).map(restart).max().unwrap()
     };
-    // Releases up to 0.3.0 use levels, and must be able to open the log after a rollback.
-    assert_eq!(most_files_in_restarts(Some(DBCompactionStyle::Level)), 11);
     assert!(most_files_in_restarts(None) <= 5);
-    most_files_in_restarts(Some(DBCompactionStyle::Level));
+    // Releases up to 0.3.0 use levels. No entry may be lost in a rollback, or in the upgrade after it.
+    assert!(most_files_in_restarts(Some(DBCompactionStyle::Level)) > 10);
+    most_files_in_restarts(None);
 }
 
 #[test]

@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
-use meridian_metadata::catalog::Catalog;
+use meridian_metadata::catalog::{Catalog, RegionRow, ShardSetMembership};
 use meridian_reads::remote_ranges::RemoteOffsetRange;
 use meridian_region::Gap;
 use meridian_region::tier_coverage::subtract_ranges;
@@ -65,13 +66,20 @@ impl RegionsByGapCache {
         holders
     }
 
-    /// Returns the regions whose removal might lose events of `gap`. Until the first answers arrive, that is any region.
+    /// Returns the regions whose departure might lose events of `gap`. Until the first answers arrive, that is any region.
     pub fn possible_sole_holders(&self, catalog: &Catalog, gap: &Gap) -> BTreeSet<RegionName> {
         let holders = self.regions_holding(catalog, gap);
-        match (holders.len(), self.0.lock().get(&(gap.lane, gap.start_offset))) {
+        let is_member = |row: &&Arc<RegionRow>| {
+            let membership =
+                catalog.shard_of(gap.lane).and_then(|shard| catalog.shard_set_membership(row.id, shard.no));
+            row.removal.is_none() && membership == Some(ShardSetMembership::Active)
+        };
+        let members = catalog.event_storing_regions().filter(is_member).map(|row| row.name.clone());
+        let staying: BTreeSet<RegionName> = members.filter(|name| holders.contains(name)).collect();
+        match (staying.len(), self.0.lock().get(&(gap.lane, gap.start_offset))) {
             (0, None) => catalog.event_storing_regions().map(|row| row.name.clone()).collect(),
-            (0, Some(cached)) => cached.possible.clone(),
-            (1, _) => holders,
+            (0, Some(cached)) => &holders | &cached.possible,
+            (1, _) => staying,
             _ => BTreeSet::new(),
         }
     }

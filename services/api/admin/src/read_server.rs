@@ -343,17 +343,13 @@ impl v1::read_service_server::ReadService for ReadServer {
         let lookup = admin.reads().local_lane_extents(StreamId(request.stream_id), served_shards, seek_time);
         let extents = unless_loading(pin!(lookup)).await?;
         let barrier_partitions = admin.reads().barrier_counts().get(StreamId(request.stream_id));
-        let gaps = if admin.reads().is_node_in_other_region(node) {
-            admin.reads().active_gaps()
-        } else {
-            Vec::new()
-        };
-        let gaps = gaps.iter().filter(|(gap, _)| gap.lane.stream.0 == request.stream_id);
+        let is_remote = admin.reads().is_node_in_other_region(node);
+        let gaps = is_remote.then(|| admin.reads().gaps_of_streams(|stream| stream.0 == request.stream_id));
         Ok(Response::new(v1::ReadExtentsResponse {
             lanes: extents_to_wire(extents),
             not_here,
             barrier_partitions,
-            gaps: gaps.map(|(gap, _)| gap.to_wire()).collect(),
+            gaps: gaps.iter().flatten().map(|(gap, _)| gap.to_wire()).collect(),
             ..Default::default()
         }))
     }

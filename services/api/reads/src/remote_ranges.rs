@@ -9,9 +9,11 @@ use std::ops::Range;
 use futures::future::join_all;
 use meridian_region::{Gap, GapStatus, unfilled_gaps};
 use meridian_types::{Cursor, Lane, NodeId, Offset, RegionName, ShardId, StreamId, Timestamp};
+use meridian_wire::v1;
 
 use crate::bucket::errors::is_tier_error;
 use crate::extents::{StoredLaneExtent, extents_from_wire};
+use crate::gather::parse_unserved_shards;
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
 
@@ -93,7 +95,8 @@ impl ReadRouter {
         self.remote_ranges_and_silent_regions(stream, shards, since).await.0
     }
 
-    /// Like [`Self::remote_offset_ranges`], and also returns the regions with a node that did not answer.
+    /// Like [`Self::remote_offset_ranges`], and also returns the regions whose answer is incomplete: a node did not
+    /// respond, or none serves one of the shards.
     pub async fn remote_ranges_and_silent_regions(
         &self,
         stream: StreamId,
@@ -106,52 +109,72 @@ impl ReadRouter {
         }
         // Regions learn of a move at different times, so each node chooses the shards.
         let may_have_moved = state.moves().get(stream).is_some() || state.moves().cleanup(stream).is_some();
-        let shards: Vec<ShardId> = if may_have_moved { Vec::new() } else { shards.iter().copied().collect() };
+        let requested: Vec<ShardId> =
+            if may_have_moved { Vec::new() } else { shards.iter().copied().collect() };
         let remote_nodes = state.nodes().filter(|node| node.region != local_region);
         let requests = remote_nodes.filter_map(|node| {
-            let (region, shards) = (state.region(node.region)?.name.clone(), &shards);
-            Some(async move {
-                if self.unreachable_nodes().contains(node.id) {
-                    return (region, node.id, None, Vec::new());
-                }
-                let mut response =
-                    self.peers().lane_extents(node.id, stream, shards, since.map(|since| since.0)).await;
-                if matches!(&response, Err(PeerError::Rejected(error)) if is_tier_error(error)) {
-                    // That region's bucket cannot look up the time. An early start skips nothing.
-                    response = self.peers().lane_extents(node.id, stream, shards, None).await;
-                    for extent in response.iter_mut().flat_map(|response| &mut response.lanes) {
-                        extent.at = Some(extent.start);
-                    }
-                }
-                let gaps = response.iter().flat_map(|response| &response.gaps);
-                let gaps: Vec<Gap> = gaps.filter_map(Gap::from_wire).collect();
-                let extents = response
-                    .map_err(|_| ())
-                    .and_then(|response| extents_from_wire(&response).map_err(|_| ()));
-                if extents.is_err() {
-                    self.unreachable_nodes().add(node.id);
-                }
-                (region, node.id, extents.ok(), gaps)
-            })
+            let (region, requested) = (state.region(node.region)?, &requested);
+            Some(
+                async move { (region, node.id, self.query_extents(node.id, stream, requested, since).await) },
+            )
         });
-        let (mut ranges, mut silent) = (RemoteOffsetRanges::new(), BTreeSet::new());
-        for (region, node, extents, gaps) in join_all(requests).await {
-            let Some(extents) = extents else {
-                silent.insert(region);
+        let (mut ranges, mut silent, mut unserved) =
+            (RemoteOffsetRanges::new(), BTreeSet::new(), BTreeMap::new());
+        for (region, node, answer) in join_all(requests).await {
+            let Some((extents, response)) = answer else {
+                silent.insert(region.name.clone());
                 continue;
             };
+            let not_here = parse_unserved_shards(&response.not_here);
+            let unserved = unserved.entry(&region.name).or_insert_with(|| shards.clone());
+            unserved.retain(|shard| not_here.contains(shard) && state.may_store_shard(region.id, shard.no));
+            let gaps: Vec<Gap> = response.gaps.iter().filter_map(Gap::from_wire).collect();
             for StoredLaneExtent { lane, start_offset, end_offset, offset_at_time, .. } in extents {
                 let start_offset =
                     if since.is_some() { start_offset.max(offset_at_time) } else { start_offset };
                 if start_offset < end_offset {
                     let gaps = gaps.iter().filter(|gap| gap.lane == lane).map(Gap::offsets).collect();
-                    let range =
-                        RemoteOffsetRange { region: region.clone(), node, start_offset, end_offset, gaps };
+                    let range = RemoteOffsetRange {
+                        region: region.name.clone(),
+                        node,
+                        start_offset,
+                        end_offset,
+                        gaps,
+                    };
                     ranges.entry(lane).or_default().push(range);
                 }
             }
         }
+        silent.extend(
+            unserved.into_iter().filter(|(_, shards)| !shards.is_empty()).map(|(name, _)| name.clone()),
+        );
         (ranges, silent)
+    }
+
+    /// Returns `None` if the node of another region fails, or has failed recently.
+    async fn query_extents(
+        &self,
+        node: NodeId,
+        stream: StreamId,
+        shards: &[ShardId],
+        since: Option<Timestamp>,
+    ) -> Option<(Vec<StoredLaneExtent>, v1::ReadExtentsResponse)> {
+        if self.unreachable_nodes().contains(node) {
+            return None;
+        }
+        let mut response = self.peers().lane_extents(node, stream, shards, since.map(|since| since.0)).await;
+        if matches!(&response, Err(PeerError::Rejected(error)) if is_tier_error(error)) {
+            // That region's bucket cannot look up the time. An early start skips nothing.
+            response = self.peers().lane_extents(node, stream, shards, None).await;
+            for extent in response.iter_mut().flat_map(|response| &mut response.lanes) {
+                extent.at = Some(extent.start);
+            }
+        }
+        let answer = response.ok().and_then(|response| Some((extents_from_wire(&response).ok()?, response)));
+        if answer.is_none() {
+            self.unreachable_nodes().add(node);
+        }
+        answer
     }
 
     /// Returns the events of `stream` that this region lacks. A reader that starts at the beginning of the stream, or
@@ -207,19 +230,22 @@ impl ReadRouter {
 
     /// Returns the unfilled gaps whose status is not `NoLongerRelevant`, each with its status.
     pub fn active_gaps(&self) -> Vec<(Gap, GapStatus)> {
+        self.gaps_of_streams(|_| true)
+    }
+
+    /// Like [`Self::active_gaps`], for the selected streams.
+    pub fn gaps_of_streams(&self, is_selected: impl Fn(StreamId) -> bool) -> Vec<(Gap, GapStatus)> {
         let (state, local_region, now) =
             (self.catalog().state(), self.shard_host().local_origin().region, self.clock().now());
-        let gaps = self.region().gaps().all_gaps().into_iter();
+        let gaps = self.region().gaps().all_gaps().into_iter().filter(|gap| is_selected(gap.lane.stream));
         let gaps = gaps.flat_map(|gap| unfilled_gaps(&gap, &state, local_region, now));
         gaps.filter(|(_, status)| *status != GapStatus::NoLongerRelevant).collect()
     }
 
     /// Returns a stream's gaps, except those whose events this region would have deleted by now anyway.
     pub fn gaps_within_retention(&self, stream: StreamId) -> Vec<Gap> {
-        let is_missed = |(gap, status): &(Gap, GapStatus)| {
-            gap.lane.stream == stream && *status == GapStatus::WithinRetention
-        };
-        self.active_gaps().into_iter().filter(is_missed).map(|(gap, _)| gap).collect()
+        let gaps = self.gaps_of_streams(|id| id == stream).into_iter();
+        gaps.filter(|(_, status)| *status == GapStatus::WithinRetention).map(|(gap, _)| gap).collect()
     }
 }
 

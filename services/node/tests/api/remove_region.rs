@@ -15,6 +15,7 @@ use meridian_sdk::{Client, ClientOptions, Event, Failover, PublisherOptions};
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId, TenantName};
 use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::v1::link_service_client::LinkServiceClient;
+use meridian_wire::v1::queue_service_client::QueueServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
@@ -280,7 +281,7 @@ async fn forced_removal_reports_restricted_streams_and_keeps_their_restriction()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removal_is_rejected_while_the_region_has_the_only_copy_of_missed_events() {
+async fn region_with_the_only_copy_of_missed_events_serves_them_and_cannot_leave() {
     simulate!();
     let mut nodes = TestNode::start_regions(&["us", "eu", "ap", "sa"], |config| {
         enable_fast_retention(config);
@@ -292,8 +293,13 @@ async fn removal_is_rejected_while_the_region_has_the_only_copy_of_missed_events
     let (eu, ap) = (&*eu, &*ap);
     let one_byte = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
     let region_retention = [("us".to_owned(), one_byte)].into();
-    let settings = Some(v1::StreamSettings { partitions: 1, region_retention, ..Default::default() });
-    let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
+    let base = v1::StreamSettings { partitions: 1, region_retention, ..Default::default() };
+    let stored_in = |names: &[&str]| {
+        let regions = Some(v1::StreamRegions { names: names.iter().map(ToString::to_string).collect() });
+        Some(v1::StreamSettings { regions, ..base.clone() })
+    };
+    let (stream, settings) = (Some(stream_ref("a")), stored_in(&["us", "eu", "ap", "sa"]));
+    let request = v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 };
     us.streams().create_stream(request).await.unwrap();
     us.publish_values("a", 0, &["x"]).await;
     for node in [eu, ap] {
@@ -329,6 +335,32 @@ async fn removal_is_rejected_while_the_region_has_the_only_copy_of_missed_events
     sa.restart().await;
     wait_until("eu finds its events", async || holders().await == [(1, 10, "sa".to_owned())]).await;
     assert_reason(remove(eu, removal("sa")).await, Reason::CatalogRefused, "sa has the only copy");
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    assert_eq!(status(eu, "sa", true).await.losses.unwrap().events, 9, "ap's gap has the same events");
+
+    // The queue asks ap first.
+    let (mut queues, group) = (QueueServiceClient::new(eu.channel.clone()), "jobs".to_owned());
+    let settings = Some(v1::QueueSettings::default());
+    let request =
+        v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), settings, ..Default::default() };
+    queues.put_queue(request).await.unwrap();
+    let gaps = eu.cluster().list_gaps(v1::ListGapsRequest::default()).await.unwrap().into_inner().gaps;
+    let request = v1::GetQueuedEventRequest { stream: stream.clone(), group, lane: gaps[0].lane, offset: 5 };
+    assert_eq!(
+        queues.get_queued_event(request).await.unwrap().into_inner().event.map(|event| event.offset),
+        Some(5)
+    );
+
+    let request =
+        v1::UpdateStreamRequest { stream, settings: stored_in(&["us", "eu", "ap"]), ..Default::default() };
+    Box::pin(us.streams().update_stream(request)).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    let regions = client(eu).admin().get_stream("a").await.unwrap().regions;
+    assert!(
+        regions.iter().any(|row| row.name == "sa" && row.state() == v1::stream_region::State::Draining),
+        "{regions:?}"
+    );
+
     remove_when_ready(eu, v1::RemoveRegionRequest { discard_history: true, ..removal("sa") }).await;
     eu.wait_for_region_state("sa", v1::RegionState::Removed).await;
 }

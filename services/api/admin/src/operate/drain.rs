@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::catalog::{self, NodeLogReport, RegionRow, ReplicaLogReport};
+use meridian_metadata::catalog::{self, Catalog, NodeLogReport, RegionRow, ReplicaLogReport};
 use meridian_reads::local_replicas::run_blocking;
 use meridian_region::tier_coverage::{is_tiered_elsewhere, ranges_tiered_elsewhere, subtract_ranges};
 use meridian_region::{Gap, GapStatus};
@@ -59,6 +59,15 @@ pub async fn check_region_drained(
         check_not_only_copy_of_gaps(row, &responses)
             .map_err(|error| format!("an operator: {}", error.message))?;
     }
+    let is_in_drain = |gap: &Gap| state.shard_of(gap.lane).is_some_and(&is_included);
+    let gap = gaps_held_only_by(&state, region, &responses).find(is_in_drain).filter(|_| !discards_history);
+    if let Some(stream) = gap.and_then(|gap| state.stream(gap.lane.stream)) {
+        return Err(format!(
+            "an operator: this region may have the only copy of events of stream {} that the other regions missed (see \
+             `meridian gap list`); add the region again, or back up the stream and trim those events",
+            stream.name
+        ));
+    }
     if discards_history || state.tiers().store_id(region).is_none() {
         return Ok(());
     }
@@ -67,6 +76,17 @@ pub async fn check_region_drained(
     barrier.map_err(|_| "a majority of the catalog's voters".to_owned())?;
     let state = admin.catalog().state();
     TierGaps::from_reports(&state, &responses).check_drained(&state, region, is_included)
+}
+
+/// Returns the gaps of other regions whose events `region` may be the last to have. Nodes repeat each other's gaps.
+pub(super) fn gaps_held_only_by<'a>(
+    catalog: &Catalog,
+    region: RegionId,
+    reports: &'a LogEndsByNode,
+) -> impl Iterator<Item = Gap> + use<'a> {
+    let name = catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default();
+    let gaps = reports.values().flat_map(|report| &report.unshared_gaps);
+    gaps.filter(move |gap| gap.held_by.contains(&name)).filter_map(Gap::from_wire)
 }
 
 /// Fails if `region` may have the only copy of events that are missing (a gap) in another region.
@@ -193,13 +213,18 @@ pub(crate) async fn local_log_ends(
     };
     let lasting_gaps =
         gaps.iter().filter(|(gap, status)| *status == GapStatus::WithinRetention && !is_being_filled(gap));
-    let sole_gap_holders: BTreeSet<String> = lasting_gaps
-        .flat_map(|(gap, _)| admin.regions_by_gap().possible_sole_holders(&state, gap))
-        .filter(|name| *name != admin.local_node().region)
-        .map(|region| region.to_string())
-        .collect();
+    let with_holders = |(gap, _): &(Gap, GapStatus)| {
+        let mut holders = admin.regions_by_gap().possible_sole_holders(&state, gap);
+        holders.remove(&admin.local_node().region);
+        let held_by: Vec<String> = holders.iter().map(ToString::to_string).collect();
+        (!held_by.is_empty()).then(|| v1::RegionGap { held_by, ..gap.to_wire() })
+    };
+    let unshared_gaps: Vec<v1::RegionGap> = lasting_gaps.filter_map(with_holders).collect();
+    let sole_gap_holders: BTreeSet<String> =
+        unshared_gaps.iter().flat_map(|gap| gap.held_by.clone()).collect();
     Ok(v1::ReadLogEndsResponse {
         sole_gap_holders: sole_gap_holders.into_iter().collect(),
+        unshared_gaps,
         tier_gaps: tier_gaps.map(|(gap, _)| gap.to_wire()).chain(order_gaps).collect(),
         catalog_revision: state.revision(),
         shards: shards.collect(),

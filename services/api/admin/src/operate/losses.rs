@@ -11,7 +11,7 @@ use meridian_region::tier_coverage::{intersect_ranges, subtract_ranges, tiered_r
 use meridian_types::{Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardId, Timestamp, writer_name};
 use meridian_wire::v1;
 
-use super::drain::{LogEndsByNode, node_log_reports_from_wire};
+use super::drain::{LogEndsByNode, gaps_held_only_by, node_log_reports_from_wire};
 use super::tier_drain::{TierGaps, retains_less_history};
 use crate::consequences::of_change;
 
@@ -26,6 +26,8 @@ struct LaneOffsetsAtRemoval {
     surviving_ranges: Vec<Range<u64>>,
     surviving_end_offset: u64,
     last_surviving_hlc: u64,
+    /// Gaps of the other regions that only the leaving region may be able to serve.
+    unshared_gaps: Vec<Range<Offset>>,
 }
 
 /// Forces the removal in a copy of the catalog, and returns its refusal or its consequences.
@@ -95,6 +97,9 @@ fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsB
     let is_exact = silent_nodes.is_empty();
     let unmirrored = unmirrored_lanes(catalog, region, &ends);
     ends.extend(unmirrored.iter().map(|lane| (*lane, LaneOffsetsAtRemoval::default())));
+    for gap in gaps_held_only_by(catalog, region, survey) {
+        ends.entry(gap.lane).or_default().unshared_gaps.push(gap.offsets());
+    }
     let mut lanes = Vec::new();
     for (lane, offsets) in ends {
         let (Some(stream), Some(origin)) = (catalog.stream(lane.stream), catalog.region(lane.origin.region))
@@ -112,10 +117,19 @@ fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsB
             events: Offset(leaving.end.min(end_offset.unwrap_or(u64::MAX))).count_since(Offset(first_offset)),
             last_surviving_ms,
         };
+        let mut counted = Vec::new();
         for missing in uncovered_ranges(offsets.surviving_ranges) {
+            counted.push(Offset(missing.start)..Offset(missing.end));
             let older = loss(missing.start.max(leaving.start), Some(missing.end), 0);
             if older.events > 0 || (!is_exact && offsets.leaving_region_range.is_none()) {
                 lanes.push(older);
+            }
+        }
+        for gap in offsets.unshared_gaps {
+            for part in subtract_ranges(Some(gap), &counted) {
+                let events = if is_exact { part.end.count_since(part.start) } else { 0 };
+                lanes.push(v1::LaneLoss { events, ..loss(part.start.0, Some(part.end.0), 0) });
+                counted.push(part);
             }
         }
         let newest = loss(offsets.surviving_end_offset, None, Hlc(offsets.last_surviving_hlc).time().0);

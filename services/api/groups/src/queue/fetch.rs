@@ -210,7 +210,10 @@ impl GroupManager {
                         let batches = self.resolve_batches(lane, offset, batches).await?;
                         events_by_offset
                             .extend(self.decode_batches(lane, batches, BTreeSet::from([offset])).await?);
-                        break;
+                        // That region may have the same gap, and then returns later events.
+                        if events_by_offset.contains_key(&offset) {
+                            break;
+                        }
                     }
                     Err(PeerError::Rejected(error)) if is_tier_error(&error) => bucket_error = Some(error),
                     Err(error) => tracing::debug!(%lane, ?error, "failed to read events from another region"),

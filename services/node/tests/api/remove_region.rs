@@ -1,5 +1,6 @@
 //! Tests of removing a region from a running cluster.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kafka_protocol::ResponseError;
@@ -280,6 +281,25 @@ async fn forced_removal_reports_restricted_streams_and_keeps_their_restriction()
     wait_until("the tenant is deleted", async || clinic.delete_tenant("clinic").await.is_ok()).await;
 }
 
+/// Receives from the queue `jobs` of stream `a`, without acknowledging, until it has delivered `count` different events.
+async fn receive_jobs(node: &TestNode, count: usize) {
+    let mut offsets = BTreeSet::new();
+    wait_until("the queue delivers every job", async || {
+        let request = v1::ReceiveRequest {
+            stream: Some(stream_ref("a")),
+            group: "jobs".into(),
+            max_events: 100,
+            lease_ms: 5000,
+            ..Default::default()
+        };
+        let response = QueueServiceClient::new(node.channel.clone()).receive(request).await;
+        let jobs = response.into_iter().flat_map(|response| response.into_inner().events);
+        offsets.extend(jobs.map(|job| job.event.unwrap().offset));
+        offsets.len() == count
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn region_with_the_only_copy_of_missed_events_serves_them_and_cannot_leave() {
     simulate!();
@@ -289,8 +309,8 @@ async fn region_with_the_only_copy_of_missed_events_serves_them_and_cannot_leave
     })
     .await;
     let mut sa = nodes.pop().unwrap();
-    let [us, eu, ap] = &mut nodes[..] else { unreachable!() };
-    let (eu, ap) = (&*eu, &*ap);
+    let [us, eu_node, ap] = &mut nodes[..] else { unreachable!() };
+    let (eu, ap) = (&*eu_node, &*ap);
     let one_byte = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
     let region_retention = [("us".to_owned(), one_byte)].into();
     let base = v1::StreamSettings { partitions: 1, region_retention, ..Default::default() };
@@ -338,18 +358,17 @@ async fn region_with_the_only_copy_of_missed_events_serves_them_and_cannot_leave
     tokio::time::sleep(Duration::from_secs(11)).await;
     assert_eq!(status(eu, "sa", true).await.losses.unwrap().events, 9, "ap's gap has the same events");
 
-    // The queue asks ap first.
-    let (mut queues, group) = (QueueServiceClient::new(eu.channel.clone()), "jobs".to_owned());
+    // After a restart, a queue fetches its leased jobs again. It asks ap first.
     let settings = Some(v1::QueueSettings::default());
     let request =
-        v1::PutQueueRequest { stream: stream.clone(), group: group.clone(), settings, ..Default::default() };
-    queues.put_queue(request).await.unwrap();
-    let gaps = eu.cluster().list_gaps(v1::ListGapsRequest::default()).await.unwrap().into_inner().gaps;
-    let request = v1::GetQueuedEventRequest { stream: stream.clone(), group, lane: gaps[0].lane, offset: 5 };
-    assert_eq!(
-        queues.get_queued_event(request).await.unwrap().into_inner().event.map(|event| event.offset),
-        Some(5)
-    );
+        v1::PutQueueRequest { stream: stream.clone(), group: "jobs".into(), settings, ..Default::default() };
+    QueueServiceClient::new(eu.channel.clone()).put_queue(request).await.unwrap();
+    receive_jobs(eu, 11).await;
+    eu_node.request_stop();
+    eu_node.wait_stopped().await;
+    eu_node.restart().await;
+    let eu = &*eu_node;
+    receive_jobs(eu, 11).await;
 
     let request =
         v1::UpdateStreamRequest { stream, settings: stored_in(&["us", "eu", "ap"]), ..Default::default() };

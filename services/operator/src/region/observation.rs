@@ -43,6 +43,8 @@ pub struct DeletionProgress {
     /// Another region that the cluster has removed, and whose resource still needs to query this region to confirm
     /// that.
     pub region_awaiting_removal_confirmation: Option<String>,
+    /// Whether a resource of another region has the same cluster. That region may have joined since the last query.
+    pub has_other_region_resource: bool,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -121,7 +121,7 @@ pub async fn reconcile(
         Box::pin(cluster.observe(&mut observed)).await;
     }
     if is_deleted {
-        Box::pin(find_unconfirmed_region_removal(client, &state, &mut observed)).await?;
+        Box::pin(observe_other_regions(client, &state, &mut observed)).await?;
     }
 
     let input = PlannerInput { spec: &region.spec, state: &state, observation: &observed };
@@ -226,14 +226,14 @@ async fn finish_deletion_without_cluster(
     Ok(Some(plan))
 }
 
-/// Looks for another `MeridianRegion` that is being deleted, and still needs to query this region to confirm that the
-/// cluster has removed its region. A witness also needs this region to request its removal.
-async fn find_unconfirmed_region_removal(
+/// Looks for the cluster's other `MeridianRegion` resources. One that is being deleted still needs to query this region to
+/// confirm that the cluster has removed its region. A witness also needs this region to request its removal.
+async fn observe_other_regions(
     client: &kube::Client,
     state: &RegionState,
     observed: &mut RegionObservation,
 ) -> kube::Result<()> {
-    let (Some(catalog), Some(deletion)) = (&observed.catalog, &mut observed.deletion) else { return Ok(()) };
+    let Some(deletion) = &mut observed.deletion else { return Ok(()) };
     let regions: Api<MeridianRegion> = Api::all(client.clone());
     for other in Box::pin(regions.list(&ListParams::default())).await?.items {
         let name = other.region_name();
@@ -241,6 +241,8 @@ async fn find_unconfirmed_region_removal(
             .status
             .as_ref()
             .is_some_and(|status| status.cluster_uuid.as_ref() == Some(&state.cluster_uuid));
+        deletion.has_other_region_resource |= is_same_cluster && name != state.region_name;
+        let Some(catalog) = &observed.catalog else { continue };
         let is_removed =
             catalog.regions.get(name).is_some_and(|row| row.lifecycle == RegionLifecycle::Removed);
         if is_same_cluster

@@ -70,7 +70,7 @@ pub fn plan_region_deletion(input: PlannerInput<'_>) -> Option<RegionPlan> {
         return finish();
     }
     let Some(catalog) = &observation.catalog else {
-        return if state.remote_endpoints.is_empty() {
+        return if state.remote_endpoints.is_empty() && !deletion.has_other_region_resource {
             finish()
         } else {
             wait("a node of the cluster to respond")

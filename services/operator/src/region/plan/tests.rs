@@ -404,6 +404,9 @@ fn deletion_of_an_unreachable_region_waits_only_for_other_regions() {
     world.state.remote_endpoints = vec!["https://us:7401".to_owned()];
     assert!(decide(&mut world, &observed).message.contains("skip-region-removal"));
     world.state.remote_endpoints.clear();
+    let deletion = Some(DeletionProgress { has_other_region_resource: true, ..DeletionProgress::default() });
+    let just_joined = RegionObservation { deletion, ..observed.clone() };
+    assert!(decide(&mut world, &just_joined).message.contains("skip-region-removal"));
     assert_eq!(
         decide_beyond_saves(&mut world, &observed).action,
         PlannedAction::Execute(ReconcileStep::FinishDeletion)

@@ -69,7 +69,8 @@ pub fn set_clock_ten_years_ahead(options: RunOptions) -> ScenarioResult {
             if victim == 0 {
                 wait_for_skewed_timestamp(harness, TEN_YEARS_SECS)?;
             }
-            wait_for_clock_warning(harness, victim)?;
+            // The node logs this in its first retention check with the wrong clock.
+            harness.wait_for_log(victim, 0, CLOCK_JUMP_MESSAGE)?;
             harness.wait_for_region_acks(&region, 30, SCENARIO_STEP_TIMEOUT)?;
             harness.check_nothing_trimmed()?;
 
@@ -106,18 +107,6 @@ fn set_one_week_retention(harness: &ScenarioHarness) -> Result<(), ChaosError> {
         admin.update_stream(STREAM, settings, stream.version).await.context("its retention")?;
         Ok(())
     })?
-}
-
-/// Waits until the node has run a retention check with its wrong clock.
-fn wait_for_clock_warning(harness: &ScenarioHarness, index: usize) -> Result<(), ChaosError> {
-    let deadline = Instant::now() + SCENARIO_STEP_TIMEOUT;
-    while !harness.cluster.node(index).read_log().contains(CLOCK_JUMP_MESSAGE) {
-        if Instant::now() > deadline {
-            return Err(ChaosError::violation(format!("{} believes its clock", harness.node_name(index))));
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    Ok(())
 }
 
 /// Verifies the fault injection by waiting for an event stamped with the skewed clock.

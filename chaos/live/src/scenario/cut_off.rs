@@ -1,6 +1,7 @@
 //! Tests that a node that lost acknowledged events cannot become leader on its own (fault 2). In a region of three
 //! nodes, node A loses power before syncing events that B and C acknowledged. Meanwhile B is paused and C is isolated.
-//! Once B or C returns, there must be a single log history with all acknowledged events.
+//! Once B or C returns, there must be a single log history with all acknowledged events. If the power loss tore A's last
+//! write, elections need both B and C.
 
 use std::time::Duration;
 
@@ -17,6 +18,9 @@ use crate::scenario::{RunOptions, ScenarioHarness, ScenarioResult};
 
 const NO_ACK_CHECK_DURATION: Duration = Duration::from_secs(4);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
+/// A starting node logs this after it has recovered its volume.
+const STARTED_MESSAGE: &str = "memory is bounded by the configured limits";
+const TORN_WRITE_MESSAGE: &str = "discarded the volume's last write";
 
 pub fn run(options: RunOptions) -> ScenarioResult {
     ScenarioHarness::run(
@@ -57,7 +61,10 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                     harness.node_name(paused_node),
                     harness.node_name(isolated_node)
                 ));
+                let earlier_log = harness.cluster.node(crashed_node).read_log();
                 harness.cluster.launch(crashed_node)?;
+                let log = harness.wait_for_log(crashed_node, earlier_log.len(), STARTED_MESSAGE)?;
+                let is_unsure = log.contains(TORN_WRITE_MESSAGE);
                 // Let in-flight acks arrive.
                 std::thread::sleep(Duration::from_millis(500));
                 harness.expect_no_acks(NO_ACK_CHECK_DURATION)?;
@@ -72,12 +79,16 @@ pub fn run(options: RunOptions) -> ScenarioResult {
                 let healed_at = harness.recorder.elapsed();
                 let (first_restored, paused_first) =
                     if (round / 2) % 2 == 0 { (paused_node, true) } else { (isolated_node, false) };
-                if paused_first {
+                if paused_first || is_unsure {
                     harness.cluster.node_mut(paused_node).signal(Signal::CONT);
-                } else {
+                }
+                if !paused_first || is_unsure {
                     harness.cluster.firewall.unblock_all()?;
                 }
-                harness.log_step(format!("{} is back", harness.cluster.node(first_restored).name));
+                harness.log_step(match is_unsure {
+                    true => "the last write was torn, so both nodes are back".to_owned(),
+                    false => format!("{} is back", harness.node_name(first_restored)),
+                });
                 harness.wait_acks_resume(healed_at, RECOVERY_TIMEOUT)?;
                 harness.log_step(format!(
                     "acks after {:.2?}",

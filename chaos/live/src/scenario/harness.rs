@@ -151,6 +151,24 @@ impl ScenarioHarness {
         Ok(())
     }
 
+    /// Waits until a node's log has `text` after its first `skipped_bytes`, and returns that part of the log.
+    ///
+    /// # Errors
+    /// Fails after one minute.
+    pub fn wait_for_log(&self, node: usize, skipped_bytes: usize, text: &str) -> Result<String, ChaosError> {
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let log = self.cluster.node(node).read_log();
+            if let Some(added) = log.get(skipped_bytes..).filter(|added| added.contains(text)) {
+                return Ok(added.to_owned());
+            }
+            if Instant::now() > deadline {
+                return Err(ChaosError::violation(format!("{} does not log {text:?}", self.node_name(node))));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
     /// Counts the acks of the region's SDK publisher.
     pub fn count_region_acks(&self, region: &str) -> u64 {
         let prefix = format!("{region}/0/");

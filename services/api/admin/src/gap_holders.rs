@@ -92,13 +92,42 @@ impl RegionsByGapCache {
 
 #[cfg(test)]
 mod tests {
-    use meridian_types::NodeId;
+    use meridian_metadata::catalog::{CatalogChange, RegionRemovalStep};
+    use meridian_region::GapCause;
+    use meridian_types::{NodeId, Origin, Partition, RegionId, StreamId, Timestamp};
 
     use super::*;
+    use crate::consequences::tests::{applied, create, plain, three_regions};
+
+    fn names(names: &[&str]) -> BTreeSet<RegionName> {
+        names.iter().map(|name| RegionName::new(*name).unwrap()).collect()
+    }
+
+    #[test]
+    fn holder_that_is_leaving_does_not_let_the_other_holder_leave() {
+        let catalog = applied(&three_regions(), &[create(plain())]);
+        let gap = Gap {
+            lane: Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) },
+            start_offset: Offset(10),
+            end_offset: Offset(20),
+            skipped_at: Timestamp(2),
+            newest_event_received_at: Timestamp(1),
+            unreachable_regions: Vec::new(),
+            cause: GapCause::NeverReceived,
+        };
+        let cache = RegionsByGapCache::default();
+        assert_eq!(cache.possible_sole_holders(&catalog, &gap), names(&["us", "eu", "uk"]), "no answer yet");
+
+        let holders = GapHolders { whole: names(&["eu", "uk"]), possible: BTreeSet::new() };
+        cache.replace_all([((gap.lane, gap.start_offset), holders)].into());
+        assert_eq!(cache.possible_sole_holders(&catalog, &gap), names(&[]));
+        let begin = RegionRemovalStep::Begin { discard_history: false };
+        let catalog = applied(&catalog, &[CatalogChange::RemoveRegion(RegionId(3), begin)]);
+        assert_eq!(cache.possible_sole_holders(&catalog, &gap), names(&["eu"]));
+    }
 
     #[test]
     fn region_holds_only_the_offsets_outside_its_own_gaps() {
-        let names = |names: &[&str]| names.iter().map(|name| RegionName::new(*name).unwrap()).collect();
         let range = |region: &str, start, gap: Range<u64>| RemoteOffsetRange {
             region: RegionName::new(region).unwrap(),
             node: NodeId(1),

@@ -281,6 +281,35 @@ async fn forced_removal_reports_restricted_streams_and_keeps_their_restriction()
     wait_until("the tenant is deleted", async || clinic.delete_tenant("clinic").await.is_ok()).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_removal_reports_the_events_that_only_an_archive_retains() {
+    simulate!();
+    let mut nodes = TestNode::start_regions(&["us", "eu", "ap"], enable_fast_retention).await;
+    let [us, eu, ap] = &mut nodes[..] else { unreachable!() };
+    let one_byte = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1) };
+    let region_retention = ["us", "eu"].map(|name| (name.to_owned(), one_byte)).into();
+    let settings = Some(v1::StreamSettings { partitions: 1, region_retention, ..Default::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
+    us.streams().create_stream(request).await.unwrap();
+    for _ in 0..10 {
+        us.publish_values("a", 0, &["x"]).await;
+    }
+    wait_for_offset_range(ap, "a", 0, 10).await;
+    for node in [&*us, &*eu] {
+        wait_for_offset_range(node, "a", 9, 10).await;
+    }
+    let lost = async |name| {
+        let lanes = status(us, name, true).await.losses.unwrap().lanes.into_iter();
+        let lanes = lanes.filter(|lane| lane.stream == "a");
+        Vec::from_iter(lanes.map(|lane| (lane.origin, lane.first_offset, lane.end_offset, lane.events)))
+    };
+    assert_eq!(lost("eu").await, []);
+    assert_eq!(lost("ap").await, [("us".to_owned(), 0, Some(9), 9)]);
+    ap.request_stop();
+    ap.wait_stopped().await;
+    assert_eq!(lost("ap").await, [("us".to_owned(), 0, Some(9), 0)], "the number is unknown");
+}
+
 /// Receives from the queue `jobs` of stream `a`, without acknowledging, until it has delivered `count` different events.
 async fn receive_jobs(node: &TestNode, count: usize) {
     let mut offsets = BTreeSet::new();

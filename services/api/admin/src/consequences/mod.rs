@@ -15,7 +15,7 @@ mod schemas;
 mod streams;
 mod tenants;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod tiers;
 
 use meridian_metadata::catalog::{Catalog, CommandOutcome};

@@ -49,7 +49,7 @@ fn regions(names: &[&str]) -> BTreeSet<RegionName> {
     names.iter().copied().map(region).collect()
 }
 
-fn applied(catalog: &Catalog, changes: &[CatalogChange]) -> Catalog {
+pub fn applied(catalog: &Catalog, changes: &[CatalogChange]) -> Catalog {
     let mut catalog = catalog.clone();
     for change in changes {
         catalog.apply(Command::new(Timestamp(1), change.clone())).unwrap();
@@ -66,7 +66,7 @@ fn cluster_at(feature_level: u32, names: &[&str]) -> Catalog {
     applied(&Catalog::default(), &[CatalogChange::BootstrapCluster(bootstrap)])
 }
 
-fn three_regions() -> Catalog {
+pub fn three_regions() -> Catalog {
     cluster_at(MAX_FEATURE_LEVEL, &["us", "eu", "uk"])
 }
 
@@ -92,7 +92,7 @@ fn check(catalog: &Catalog, changes: &[CatalogChange], expected: &[(Kind, &str)]
     }
 }
 
-fn plain() -> StreamSettings {
+pub fn plain() -> StreamSettings {
     StreamSettings { partitions: 2, ..Default::default() }
 }
 
@@ -108,7 +108,7 @@ fn create_named(name: &str, settings: StreamSettings) -> CatalogChange {
     })
 }
 
-fn create(settings: StreamSettings) -> CatalogChange {
+pub fn create(settings: StreamSettings) -> CatalogChange {
     create_named("a", settings)
 }
 

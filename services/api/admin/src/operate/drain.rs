@@ -13,6 +13,7 @@ use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{NodeId, RegionId, Seq, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 
+use super::losses::{is_archived_in, may_lose_end};
 use super::tier_drain::{TierGaps, missing_order_prefixes};
 use crate::admin::Admin;
 
@@ -194,7 +195,10 @@ pub(crate) async fn local_log_ends(
     let lanes = lanes
         .into_iter()
         .filter(|(lane, row)| is_stored(row.shard) && lane.partition != ORDER_PARTITION)
-        .filter(|(_, row)| Some(row.shard.origin.region) == lanes_of || state.shard_has_ended(row.shard))
+        .filter(|(lane, row)| {
+            lanes_of
+                .is_some_and(|id| may_lose_end(&state, id, row.shard) || is_archived_in(&state, id, *lane))
+        })
         .map(|(lane, row)| v1::LaneLogEnd {
             lane: Some(lane.into()),
             start: row.start_offset.0,

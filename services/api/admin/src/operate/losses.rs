@@ -133,6 +133,10 @@ fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsB
             }
         }
         let newest = loss(offsets.surviving_end_offset, None, Hlc(offsets.last_surviving_hlc).time().0);
+        // The origin may have published more since it answered.
+        if is_archived_in(catalog, region, lane) {
+            continue;
+        }
         if newest.events > 0 || (!is_exact && (origin.id == region || unmirrored.contains(&lane))) {
             lanes.push(newest);
         }
@@ -151,6 +155,24 @@ fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsB
     }
 }
 
+/// Whether the loss of `region` can lose the newest frames of `shard`.
+pub(super) fn may_lose_end(catalog: &Catalog, region: RegionId, shard: ShardId) -> bool {
+    shard.origin.region == region || catalog.shard_has_ended(shard)
+}
+
+/// Whether another region writes `lane`, and `region` is configured to keep more of its history than any other.
+pub(super) fn is_archived_in(catalog: &Catalog, region: RegionId, lane: Lane) -> bool {
+    catalog.shard_of(lane).is_some_and(|shard| {
+        let mut others = catalog.event_storing_regions().map(|row| row.id).filter(|other| *other != region);
+        !may_lose_end(catalog, region, shard)
+            && catalog.may_store_shard(region, shard.no)
+            && others.all(|other| {
+                !catalog.may_store_shard(other, shard.no)
+                    || retains_less_history(catalog, other, region, lane)
+            })
+    })
+}
+
 /// Returns the possible lanes of `region` in restricted streams for which no node reported any lane. This happens if
 /// only `region` stored a stream, and another region was added to the stream after `region` went down.
 fn unmirrored_lanes(
@@ -158,8 +180,9 @@ fn unmirrored_lanes(
     region: RegionId,
     ends: &BTreeMap<Lane, LaneOffsetsAtRemoval>,
 ) -> BTreeSet<Lane> {
-    let reported: BTreeSet<_> = ends.keys().map(|lane| lane.stream).collect();
-    let is_surveyed = |shard: ShardId| shard.origin.region == region || catalog.shard_has_ended(shard);
+    let surveyed = ends.keys().filter(|lane| !is_archived_in(catalog, region, **lane));
+    let reported: BTreeSet<_> = surveyed.map(|lane| lane.stream).collect();
+    let is_surveyed = |shard| may_lose_end(catalog, region, shard);
     let mut lanes = BTreeSet::new();
     let Some(leaving) = catalog.region(region) else { return lanes };
     for stream in catalog.streams().filter(|stream| !reported.contains(&stream.id)) {

@@ -80,10 +80,10 @@ test('drains and undrains a node, and opens the dialog by keyboard', async () =>
     .click();
   await dialog.getByRole('button', { name: 'Drain', exact: true }).click();
   await dialog.waitFor({ state: 'detached' });
-  await page.getByText('draining').waitFor();
+  await page.getByText('draining', { exact: true }).waitFor();
   await page.getByRole('button', { name: /^Undrain us-/ }).click();
   await dialog.getByRole('button', { name: 'Undrain', exact: true }).click();
-  await page.getByText('draining').waitFor({ state: 'detached' });
+  await page.getByText('draining', { exact: true }).waitFor({ state: 'detached' });
   expect(errors).toEqual([]);
 });
 

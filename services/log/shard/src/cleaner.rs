@@ -674,15 +674,10 @@ impl VolumeCleaner {
     /// file gains no space. A single file is therefore released only if it is overdue and the disk is not full.
     pub fn should_release_compacted_files(&self) -> bool {
         let dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
-        let is_overdue = |file: &u64| match dead_bytes_by_file.get(file) {
-            Some(dead) => self.is_compaction_overdue(*file, dead),
-            None => {
-                !self.sparse_files.can_wait(*file, self.config.max_dead_data_age)
-                    || self
-                        .writer
-                        .files_to_compact_for_header_space()
-                        .is_some_and(|files| files.contains(file))
-            }
+        let is_overdue = |file: &u64| {
+            dead_bytes_by_file.get(file).is_some_and(|dead| self.is_compaction_overdue(*file, dead))
+                || self.sparse_files.is_overdue(*file, self.config.max_dead_data_age)
+                || self.writer.files_to_compact_for_header_space().is_some_and(|files| files.contains(file))
         };
         self.last_write_round_by_compacted_file.len() > 1
             || (!self.writer.is_disk_full() && self.last_write_round_by_compacted_file.keys().any(is_overdue))

@@ -256,7 +256,13 @@ impl LogReader {
                 Ok(header) if header.kind == FrameKind::Checkpoint => {
                     self.replay_checkpoint(shard, seq, location, indexed_location)?;
                 }
-                Ok(header) => self.relocate_frames(shard, &[(header, location)])?,
+                Ok(header) => {
+                    if !is_other_compaction_stage(&header, indexed_location, location) {
+                        let old_copy = [(indexed_location.file_number, u64::from(indexed_location.len))];
+                        self.index().record_dead_bytes(old_copy.into(), header.hlc.time())?;
+                    }
+                    self.relocate_frames(shard, &[(header, location)])?;
+                }
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a frame after repairing it");
                     self.quarantine().add(shard, seq..=seq);
@@ -275,7 +281,7 @@ impl LogReader {
     ) -> Result<(), IndexError> {
         for &(header, location) in frames {
             if let Some(old_location) = self.index().frame_location(shard, header.seq)?
-                && (header.is_compacted() || old_location.len != location.len)
+                && is_other_compaction_stage(&header, old_location, location)
             {
                 self.index().clear_compaction_progress(header.stored_lane())?;
                 let result = CompactionResult {
@@ -388,6 +394,11 @@ impl LogReader {
         self.quarantine().mark_repaired(*shard, seq_range);
         Ok(moved_frames.len() as u64)
     }
+}
+
+/// Returns whether log compaction may have changed a frame between its two copies.
+fn is_other_compaction_stage(header: &FrameHeader, old: FrameLocation, new: FrameLocation) -> bool {
+    header.is_compacted() || old.len != new.len
 }
 
 #[cfg(test)]

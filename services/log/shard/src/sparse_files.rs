@@ -58,13 +58,11 @@ impl SparseFiles {
         }
     }
 
-    /// Returns whether a sparse file should be released only together with another file.
-    pub fn can_wait(&self, file: u64, max_age: Duration) -> bool {
-        match self.0.get(&file) {
-            Some((Some(FileDensity::Padded { .. }), measured_at)) => measured_at.elapsed() < max_age,
-            Some((Some(FileDensity::Underfilled { .. }), _)) => true,
-            _ => false,
-        }
+    /// Returns whether a padded file has waited for `max_age`, and is therefore reclaimed even on its own.
+    pub fn is_overdue(&self, file: u64, max_age: Duration) -> bool {
+        self.0.get(&file).is_some_and(|(density, measured_at)| {
+            matches!(density, Some(FileDensity::Padded { .. })) && measured_at.elapsed() >= max_age
+        })
     }
 
     /// Returns the underfilled files and the padded files to compact now, each with the emptiest first.
@@ -86,7 +84,7 @@ impl SparseFiles {
             }
         }
         if padding_bytes < MIN_PADDING_IN_FILES * file_bytes
-            && padded.iter().all(|(_, file)| self.can_wait(*file, max_age))
+            && !padded.iter().any(|(_, file)| self.is_overdue(*file, max_age))
         {
             return Default::default();
         }

@@ -14,6 +14,7 @@ use meridian_batch::{BatchBuilder, Codec, Event};
 use meridian_shard::{
     CleanerConfig, DiskFullPolicy, LaneRetention, PublishAck, RetentionLookup, ShardPublishRequest,
 };
+use meridian_storage::compaction::FileCompactionPlan;
 use meridian_storage::index::MemoryKeyValueStore;
 use meridian_storage::{Disk, Frame, FrameKind};
 use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq, Timestamp};
@@ -360,6 +361,71 @@ fn files_sealed_early_are_reclaimed_after_a_restart() {
                     .expect("an ack");
             }
             process.host.flush_index().await;
+            process
+        });
+        drop(runtime);
+        node.shut_down(process);
+    }
+}
+
+/// Does the first steps of a file's compaction, without releasing the file.
+fn move_live_frames(process: &NodeProcess, file: u64) {
+    let volume = process.host.reader().volume();
+    let scanned = volume.scan(file).expect("a disk").expect("a file");
+    let plan = FileCompactionPlan::plan(&scanned, &process.writer.log_ends(), &process.index, volume);
+    let mut plan = plan.expect("an index").expect("a plan");
+    while let Some(mut step) = plan.next_step(volume, 8 << 10).expect("readable") {
+        let entries = std::mem::take(&mut step.entries);
+        let locations = process.writer.write_priority_entries(&entries, false).expect("a disk");
+        let (shard, result) = (step.shard, step.into_result(&locations.expect("space")));
+        process.index.apply_compaction(shard, &result, Timestamp(u64::MAX / 2)).expect("an index");
+    }
+}
+
+#[test]
+fn files_whose_frames_moved_before_a_restart_are_reclaimed() {
+    for index_state in ["flushed", "not flushed", "lost"] {
+        let mut node = SimNode::new(4);
+        let first_runtime = runtime();
+        let (process, files, contents) = first_runtime.block_on(async {
+            let process = node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            let shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("a shard");
+            for batch in 0..BATCH_COUNT {
+                let publish = build_publish(partition_in_shard(0), batch * 8, 8, 1_000);
+                shard.publish(publish).await.expect("an ack");
+            }
+            process.host.flush_index().await;
+            let stored = process.host.reader().volume().file_numbers_and_lengths();
+            let files = [stored[1].0, stored[2].0];
+            for file in files {
+                move_live_frames(&process, file);
+            }
+            if index_state == "flushed" {
+                process.host.flush_index().await;
+            }
+            let contents = retained_lane_contents(&process);
+            (process, files, contents)
+        });
+        drop(first_runtime);
+        node.shut_down(process);
+        if index_state == "lost" {
+            node.kv = Arc::new(MemoryKeyValueStore::new());
+        }
+
+        let runtime = runtime();
+        let process = runtime.block_on(async {
+            let process = node.start().expect("the disk should work");
+            assert!(process.wait_ready().await);
+            let counted = Vec::from_iter(process.index.dead_bytes_by_file().into_keys());
+            assert_eq!(counted, files, "the index was {index_state}");
+            let config = CleanerConfig { max_dead_data_age: Duration::from_secs(24 * 3600), ..FAST_CLEANER };
+            let are_removed = |process: &NodeProcess| {
+                let stored = process.host.reader().volume().file_numbers_and_lengths();
+                !stored.iter().any(|(file, _)| files.contains(file))
+            };
+            clean_with_config_until(&process, config, size_limit_retention(u64::MAX), are_removed).await;
+            assert_eq!(retained_lane_contents(&process), contents);
             process
         });
         drop(runtime);

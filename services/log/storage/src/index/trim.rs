@@ -47,7 +47,7 @@ pub struct SkippedDataTotals {
 /// The result of compacting one shard's frames in a volume file.
 #[derive(Clone, Debug, Default)]
 pub struct CompactionResult {
-    /// Number of the compacted file, or [`Self::NO_FILE`]. Replaced frames in other files count as dead bytes.
+    /// Number of the compacted file, or [`Self::NO_FILE`]. Its dropped frames already count as dead bytes.
     pub file_number: u64,
     /// Rewritten frames, with their old and new locations.
     pub moved_frames: Vec<(FrameHeader, FrameLocation, FrameLocation)>,
@@ -295,9 +295,7 @@ impl Index {
         }
         let mut dead_bytes: BTreeMap<u64, u64> = BTreeMap::new();
         let mut count_as_dead = |location: FrameLocation| {
-            if location.file_number != result.file_number {
-                *dead_bytes.entry(location.file_number).or_default() += u64::from(location.len);
-            }
+            *dead_bytes.entry(location.file_number).or_default() += u64::from(location.len);
         };
         for group in frame_changes.chunk_by(|prev, next_change| {
             next_change.0.0.saturating_sub(prev.1.0) < MAX_SEQ_GAP_IN_UPDATE_GROUP
@@ -309,7 +307,9 @@ impl Index {
                 match change {
                     CompactionFrameChange::Dropped(checkpoint_location) => {
                         for (_, (location, _)) in rows.frames.extract_if(*first..=*last, |_, _| true) {
-                            count_as_dead(location);
+                            if location.file_number != result.file_number {
+                                count_as_dead(location);
+                            }
                         }
                         rows.frames.insert(*first, (*checkpoint_location, Some(*last)));
                     }
@@ -322,6 +322,7 @@ impl Index {
                             continue;
                         };
                         *stored_location = *new_location;
+                        // If the node stops before it releases the file, only this count selects the file again.
                         count_as_dead(*old_location);
                         if header.kind == FrameKind::Events {
                             lane_edits.relocate_frame(header, *old_location, *new_location)?;

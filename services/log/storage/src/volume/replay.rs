@@ -37,7 +37,7 @@ pub struct RecoveredShard {
     pub epoch_promise_maybe_lost: bool,
     /// New locations of applied frames that were rewritten, in case the index lost these locations in a crash.
     pub moved_frames: Vec<(Seq, FrameLocation)>,
-    /// By file, the bytes of unapplied frames that a checkpoint or a compacted frame has replaced. A rebuilt index never
+    /// By file, the bytes of unapplied frames that a checkpoint or a later copy has replaced. A rebuilt index never
     /// sees these frames, but they must still leave the disk.
     pub replaced_bytes_by_file: BTreeMap<u64, u64>,
     /// The first seq that this node lost before its last restart, but may already have reported as flushed. Cleared
@@ -357,9 +357,7 @@ impl ShardReplay {
     }
 
     fn count_replaced_frame(&mut self, location: FrameLocation, replacement: &FrameHeader) {
-        if replacement.seq > self.applied_seq
-            && (replacement.is_compacted() || replacement.kind == FrameKind::Checkpoint)
-        {
+        if replacement.seq > self.applied_seq {
             *self.replaced_bytes_by_file.entry(location.file_number).or_default() += u64::from(location.len);
         }
     }

@@ -159,11 +159,13 @@ MEASURED = {
     "released:0.3.0:kafka-failover": Budget(cpu=315, elapsed=590),
     "released:0.3.0:kafka-oauth": Budget(cpu=10, elapsed=30),
     "released:0.3.0:terraform-provider": Budget(cpu=400, elapsed=550),
+    "chaos:long:repair": Budget(cpu=240, elapsed=260),
+    **parts("faults", 8, Budget(cpu=600, elapsed=720)),
+    **parts("kubernetes:other", 8, Budget(cpu=45, elapsed=710)),
+    "kubernetes:outage": Budget(cpu=15, elapsed=900),
 }
 # These include the builds that a scenario needs on a new machine. A scenario joins the rotation by moving to MEASURED.
 ESTIMATED = {
-    "chaos:long:repair": Budget(cpu=500, elapsed=480),
-    **parts("faults", 8, Budget(cpu=400, elapsed=540)),
     "sim:mutants": Budget(cpu=1000, elapsed=600),
     "sim:search:cores": Budget(cpu=1700, elapsed=900),
     "sim:search:nodes": Budget(cpu=1000, elapsed=600),
@@ -180,8 +182,6 @@ ESTIMATED = {
     "install:server": Budget(cpu=6600, elapsed=3900),
     "benches": Budget(cpu=1400, elapsed=900),
     "cloud:aws": Budget(cpu=8400, elapsed=5400),
-    "kubernetes:outage": Budget(cpu=150, elapsed=900),
-    **parts("kubernetes:other", 8, Budget(cpu=200, elapsed=660)),
     "release": Budget(cpu=6300, elapsed=4200),
     "released:0.2.0:rust": Budget(cpu=350, elapsed=300),
     "released:0.3.0:rust": Budget(cpu=350, elapsed=300),

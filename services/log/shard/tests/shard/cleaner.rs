@@ -370,7 +370,8 @@ fn files_sealed_early_are_reclaimed_after_a_restart() {
 
 /// Does the first steps of a file's compaction, without releasing the file.
 fn move_live_frames(process: &NodeProcess, file: u64) {
-    let volume = process.host.reader().volume();
+    let reader = process.host.reader();
+    let volume = reader.volume();
     let scanned = volume.scan(file).expect("a disk").expect("a file");
     let plan = FileCompactionPlan::plan(&scanned, &process.writer.log_ends(), &process.index, volume);
     let mut plan = plan.expect("an index").expect("a plan");

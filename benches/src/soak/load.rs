@@ -25,6 +25,8 @@ const KEYS_PER_UPDATE_RATE: u64 = 64;
 const TIERED_READ_PERIOD: Duration = Duration::from_secs(15);
 /// Longer than the tiered stream's local retention, and much shorter than its total retention.
 const TIERED_READ_PAUSE: Duration = Duration::from_secs(25);
+/// A consumer that is further behind, such as after a fault, does not pause. Its events could otherwise expire unread.
+const MAX_TIERED_LAG_BEFORE_PAUSE: Duration = Duration::from_secs(5);
 /// Small, so that a paused consumer receives few events before their eviction.
 const TIERED_READ_CREDIT_BYTES: u64 = 1 << 20;
 
@@ -40,6 +42,11 @@ pub struct StreamLoad {
 impl StreamLoad {
     pub fn event_count(self, duration: Duration) -> u64 {
         duration.as_secs() * self.events_per_sec
+    }
+
+    /// Returns the time from the start of the run until an event is due.
+    fn due_time(self, index: u64) -> Duration {
+        Duration::from_millis(index * 1_000 / self.events_per_sec)
     }
 }
 
@@ -97,6 +104,7 @@ fn published_index(value: &[u8], generator: &EventGenerator) -> Option<u64> {
 /// The events that one consumer, or the members of one group, have received.
 pub struct ReceivedEventTracker {
     is_received_by_index: Vec<bool>,
+    first_missing_index: usize,
     pub missing_count: u64,
     /// Events that were delivered again, which only a group allows.
     pub redelivered_count: u64,
@@ -106,6 +114,7 @@ impl ReceivedEventTracker {
     pub fn new(events: u64) -> Self {
         Self {
             is_received_by_index: vec![false; events as usize],
+            first_missing_index: 0,
             missing_count: events,
             redelivered_count: 0,
         }
@@ -123,6 +132,9 @@ impl ReceivedEventTracker {
             self.redelivered_count += 1;
         } else {
             self.missing_count -= 1;
+        }
+        while self.is_received_by_index.get(self.first_missing_index) == Some(&true) {
+            self.first_missing_index += 1;
         }
         Ok(())
     }
@@ -155,6 +167,9 @@ pub async fn consume_tiered(
     let options = ConsumerOptions { credit_bytes: TIERED_READ_CREDIT_BYTES, ..ConsumerOptions::default() };
     let (mut consumer, generator) =
         (client.consumer(TIERED.stream, options)?, EventGenerator::new(VALUE_BYTES));
+    let started = Instant::now();
+    let lag =
+        || started.elapsed().saturating_sub(TIERED.due_time(receipts.lock().first_missing_index as u64));
     loop {
         let pause_at = Instant::now() + TIERED_READ_PERIOD;
         while let Ok(result) = timeout_at(pause_at, consumer.next()).await {
@@ -170,12 +185,17 @@ pub async fn consume_tiered(
                     }
                 }
                 Item::Gap(gap) => {
-                    return Err(BenchError::other(format!("the tiered stream has a gap: {gap:?}")));
+                    return Err(BenchError::other(format!(
+                        "the tiered stream has a gap, and its oldest unread event was due {:.0?} ago: {gap:?}",
+                        lag()
+                    )));
                 }
                 Item::Mark(_) => {}
             }
         }
-        sleep(TIERED_READ_PAUSE).await;
+        if lag() <= MAX_TIERED_LAG_BEFORE_PAUSE {
+            sleep(TIERED_READ_PAUSE).await;
+        }
     }
 }
 
@@ -235,6 +255,9 @@ mod tests {
             receipts.record(&value(index), &generator).unwrap();
         }
         assert_eq!((receipts.missing_count, receipts.redelivered_count), (1, 1));
+        assert_eq!(receipts.first_missing_index, 1);
+        receipts.record(&value(1), &generator).unwrap();
+        assert_eq!(receipts.first_missing_index, 3);
         assert!(receipts.record(&value(3), &generator).is_err());
         assert!(receipts.record(&value(1)[..100], &generator).is_err());
     }

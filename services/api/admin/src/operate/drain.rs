@@ -13,8 +13,7 @@ use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{NodeId, RegionId, Seq, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::losses::{is_archived_in, may_lose_end};
-use super::tier_drain::{TierGaps, missing_order_prefixes};
+use super::tier_drain::{TierGaps, is_archived_in, may_lose_end, missing_order_prefixes};
 use crate::admin::Admin;
 
 /// Time allowed for other regions to mirror the frames that a leaving region has reported. Consumer groups keep writing

@@ -12,7 +12,7 @@ use meridian_types::{Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardI
 use meridian_wire::v1;
 
 use super::drain::{LogEndsByNode, gaps_held_only_by, node_log_reports_from_wire};
-use super::tier_drain::{TierGaps, retains_less_history};
+use super::tier_drain::{TierGaps, is_archived_in, may_lose_end, retains_less_history};
 use crate::consequences::of_change;
 
 /// Maximum number of lanes in a report, so that it fits in one message.
@@ -153,24 +153,6 @@ fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsB
         unreachable_other_nodes: silent_other_nodes.into_iter().map(|node| node.0).collect(),
         ..v1::RemovalLosses::default()
     }
-}
-
-/// Whether the loss of `region` can lose the newest frames of `shard`.
-pub(super) fn may_lose_end(catalog: &Catalog, region: RegionId, shard: ShardId) -> bool {
-    shard.origin.region == region || catalog.shard_has_ended(shard)
-}
-
-/// Whether another region writes `lane`, and `region` is configured to keep more of its history than any other.
-pub(super) fn is_archived_in(catalog: &Catalog, region: RegionId, lane: Lane) -> bool {
-    catalog.shard_of(lane).is_some_and(|shard| {
-        let mut others = catalog.event_storing_regions().map(|row| row.id).filter(|other| *other != region);
-        !may_lose_end(catalog, region, shard)
-            && catalog.may_store_shard(region, shard.no)
-            && others.all(|other| {
-                !catalog.may_store_shard(other, shard.no)
-                    || retains_less_history(catalog, other, region, lane)
-            })
-    })
 }
 
 /// Returns the possible lanes of `region` in restricted streams for which no node reported any lane. This happens if

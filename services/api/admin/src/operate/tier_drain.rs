@@ -151,6 +151,24 @@ pub(crate) fn ranges_erased_by_move(catalog: &Catalog, lane: Lane, target: Shard
     erased
 }
 
+/// Whether the loss of `region` can lose the newest frames of `shard`.
+pub(super) fn may_lose_end(catalog: &Catalog, region: RegionId, shard: ShardId) -> bool {
+    shard.origin.region == region || catalog.shard_has_ended(shard)
+}
+
+/// Whether another region writes `lane`, and `region` is configured to keep more of its history than any other.
+pub(super) fn is_archived_in(catalog: &Catalog, region: RegionId, lane: Lane) -> bool {
+    catalog.shard_of(lane).is_some_and(|shard| {
+        let mut others = catalog.event_storing_regions().map(|row| row.id).filter(|other| *other != region);
+        !may_lose_end(catalog, region, shard)
+            && catalog.may_store_shard(region, shard.no)
+            && others.all(|other| {
+                !catalog.may_store_shard(other, shard.no)
+                    || retains_less_history(catalog, other, region, lane)
+            })
+    })
+}
+
 /// Returns whether region `other` is configured to keep less of the lane's history than `region`. If not, their start
 /// offsets differ only until both have deleted the same expired events.
 pub(super) fn retains_less_history(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) -> bool {

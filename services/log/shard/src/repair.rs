@@ -11,6 +11,7 @@ use meridian_storage::{
 use meridian_types::{Seq, ShardId};
 use tokio::sync::oneshot;
 
+use crate::retention_clock::last_retention_time;
 use crate::{LogReader, ReadError};
 
 /// Maximum bytes buffered and stored at a time. A longer range is repaired in parts.
@@ -258,8 +259,7 @@ impl LogReader {
                 }
                 Ok(header) => {
                     if !is_other_compaction_stage(&header, indexed_location, location) {
-                        let old_copy = [(indexed_location.file_number, u64::from(indexed_location.len))];
-                        self.index().record_dead_bytes(old_copy.into(), header.hlc.time())?;
+                        self.count_old_copy_as_dead(&header, indexed_location)?;
                     }
                     self.relocate_frames(shard, &[(header, location)])?;
                 }
@@ -270,6 +270,26 @@ impl LogReader {
             }
         }
         Ok(())
+    }
+
+    /// Records the location of a frame's new, identical copy.
+    ///
+    /// # Errors
+    /// Fails if the frame is no longer in the index, or the index cannot be updated.
+    pub fn relocate_copied_frame(
+        &self,
+        header: FrameHeader,
+        location: FrameLocation,
+    ) -> Result<(), IndexError> {
+        let old_location = self.index().frame_location(header.shard_id(), header.seq)?;
+        self.index().relocate_frames(header.shard_id(), &[(header, location)])?;
+        old_location.map_or(Ok(()), |old_location| self.count_old_copy_as_dead(&header, old_location))
+    }
+
+    /// Deleting the frame's events later counts only its new copy, so the old one could otherwise stay on the disk.
+    fn count_old_copy_as_dead(&self, header: &FrameHeader, old: FrameLocation) -> Result<(), IndexError> {
+        let now = last_retention_time(self.index())?.unwrap_or(header.hlc.time());
+        self.index().record_dead_bytes([(old.file_number, u64::from(old.len))].into(), now)
     }
 
     /// Records the new locations of frames. A frame may be at another stage of log compaction than the one that it

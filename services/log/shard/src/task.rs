@@ -353,7 +353,7 @@ impl ShardTaskState {
             VolumeSyncReport::EpochPromise(epoch) => self.step(ReplicaInput::PromiseSynced { epoch }),
             VolumeSyncReport::DoubtCleared => self.step(ReplicaInput::DoubtCleared),
             VolumeSyncReport::LastFrameRewritten(header, location) => {
-                match self.task.index.relocate_frames(self.task.shard, &[(header, location)]) {
+                match self.task.reader.relocate_copied_frame(header, location) {
                     // Ignore `FrameNotApplied`, which means that the frame was dropped from the index while it was being
                     // rewritten.
                     Ok(()) | Err(IndexError::FrameNotApplied { .. }) => {}

@@ -16,7 +16,7 @@ use meridian_shard::{
 };
 use meridian_storage::compaction::FileCompactionPlan;
 use meridian_storage::index::MemoryKeyValueStore;
-use meridian_storage::{Disk, Frame, FrameKind};
+use meridian_storage::{Disk, Frame, FrameKind, VolumeEntry};
 use meridian_types::{Incarnation, Lane, Offset, Origin, RegionId, Seq, Timestamp};
 
 const BATCH_COUNT: i32 = 300;
@@ -432,6 +432,32 @@ fn files_whose_frames_moved_before_a_restart_are_reclaimed() {
         drop(runtime);
         node.shut_down(process);
     }
+}
+
+#[test]
+fn old_copy_of_a_rewritten_frame_counts_as_dead() {
+    let mut node = SimNode::new(4);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let shard = process.host.local_shard(STREAM, partition_in_shard(0)).expect("a shard");
+        for batch in 0..BATCH_COUNT {
+            shard.publish(build_publish(partition_in_shard(0), batch * 8, 8, 1_000)).await.expect("an ack");
+        }
+        let reader = process.host.reader();
+        let shard_id = reader.lane_state(test_lane()).expect("an index").expect("a lane").shard;
+        let frame = reader.read_applied_frames(shard_id, Seq(3), 1).expect("readable").remove(0);
+        let header = frame.header;
+        let old = process.index.frame_location(shard_id, header.seq).expect("an index").expect("a frame");
+        let written = process.writer.write_priority_entries(&[VolumeEntry::MovedFrame(frame)], false);
+        let new = written.expect("a disk").expect("space")[0].expect("a location");
+        reader.relocate_copied_frame(header, new).expect("an index");
+        assert_eq!(Vec::from_iter(process.index.dead_bytes_by_file().into_keys()), [old.file_number]);
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
 }
 
 #[test]

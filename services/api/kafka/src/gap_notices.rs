@@ -6,6 +6,9 @@
 //! gap again, and loop. The notified client's next offset lookup therefore reports that the partition starts at the end
 //! of the gap. Other clients still get the events before the gap.
 //!
+//! Consumers on one host, or behind one proxy, often share a client id. Their connections tell them apart, except for
+//! the offset lookups of a library that may use another connection than for its fetches.
+//!
 //! A stalled or skipped transaction is reported once, as UNKNOWN_SERVER_ERROR. This is the only code that the Java,
 //! librdkafka and franz-go clients all show to the user and then retry at the same offset. OFFSET_OUT_OF_RANGE would
 //! make a consumer with the default `auto.offset.reset=latest` skip all later events. Expired events from before a
@@ -13,7 +16,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use kafka_protocol::protocol::StrBytes;
@@ -40,16 +43,15 @@ const MAX_TRANSACTION_NOTICES: usize = 64 * 1024;
 /// Client ids are truncated to this length before they are compared.
 const MAX_CLIENT_ID_BYTES: usize = 128;
 
-/// Identifies a client by address and client id, because some clients fetch and look up offsets on different
-/// connections.
+/// The address and the client id.
 type ClientKey = (Option<IpAddr>, Vec<u8>);
 /// End offset and report time of each gap.
 type GapNoticeMap = HashMap<(ClientKey, Lane), (Offset, Instant)>;
 
-/// When each client was last notified of each stalled or skipped transaction.
+/// When each client was first notified of each stalled or skipped transaction, and the connections that know of it.
 #[derive(Default)]
 struct StalledTransactionNotices {
-    sent_at: HashMap<(ClientKey, Lane, State, Offset), Instant>,
+    sent_at: HashMap<(ClientKey, Lane, State, Offset), (Instant, Vec<Weak<ConnectionNotices>>)>,
     pruned_at: Option<Instant>,
 }
 
@@ -59,35 +61,64 @@ struct NodeNoticeStore {
     transaction_notices: Mutex<StalledTransactionNotices>,
 }
 
+/// Lives as long as its connection.
+#[derive(Default)]
+struct ConnectionNotices {
+    /// `None` if the client may look up offsets on another connection, so that the node must hold its gap notices.
+    gap_notices: Option<Mutex<GapNoticeMap>>,
+}
+
+/// Returns whether the library with this name in its ApiVersions request fetches and looks up offsets on one connection.
+pub(crate) fn uses_one_connection(software_name: &str) -> bool {
+    matches!(software_name, "apache-kafka-java" | "librdkafka")
+        || software_name.starts_with("confluent-kafka-")
+}
+
 /// A handle through which one client uses the node's gap notices. A notice records that the client was told of a gap in
 /// a lane, and the offset at which the lane resumes.
 #[derive(Clone, Default)]
 pub(crate) struct GapNotices {
     node_notices: Arc<NodeNoticeStore>,
+    connection: Arc<ConnectionNotices>,
     client_address: Option<IpAddr>,
     client_id: StrBytes,
 }
 
 impl GapNotices {
+    /// Returns a handle for a new connection. See [`uses_one_connection`].
+    pub fn for_connection(&self, uses_one_connection: bool) -> Self {
+        let connection = ConnectionNotices { gap_notices: uses_one_connection.then(Mutex::default) };
+        Self { connection: Arc::new(connection), ..self.clone() }
+    }
+
     /// Returns a handle to this node's gap notices that records and takes only the notices of the given client.
     pub fn for_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
-        Self { node_notices: self.node_notices.clone(), client_address: Some(address), client_id }
+        Self { client_address: Some(address), client_id, ..self.clone() }
+    }
+
+    /// Returns the map that holds the client's gap notices, and the client's key in it.
+    fn gap_notices(&self) -> (&Mutex<GapNoticeMap>, ClientKey) {
+        match &self.connection.gap_notices {
+            Some(notices) => (notices, ClientKey::default()),
+            None => (&self.node_notices.gap_notices, self.client_key()),
+        }
     }
 
     /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume_offset`.
     pub fn record_gap(&self, lane: Lane, resume_offset: Offset) {
-        let mut gaps = self.node_notices.gap_notices.lock();
+        let (notices, client) = self.gap_notices();
+        let mut gaps = notices.lock();
         if gaps.len() >= MAX_GAP_NOTICES {
             gaps.clear();
         }
-        gaps.insert((self.client_key(), lane), (resume_offset, Instant::now()));
+        gaps.insert((client, lane), (resume_offset, Instant::now()));
     }
 
     /// If a gap in `lane` was reported to the client within `GAP_NOTICE_TTL`, returns the offset at which the client
     /// should resume. Removes the record of that gap, so a second call returns `None`.
     pub fn take_resume_offset(&self, lane: Lane) -> Option<Offset> {
-        let (resume_offset, recorded_at) =
-            self.node_notices.gap_notices.lock().remove(&(self.client_key(), lane))?;
+        let (notices, client) = self.gap_notices();
+        let (resume_offset, recorded_at) = notices.lock().remove(&(client, lane))?;
         (recorded_at.elapsed() < GAP_NOTICE_TTL).then_some(resume_offset)
     }
 
@@ -101,16 +132,22 @@ impl GapNotices {
     ) -> bool {
         let (mut notices, now) = (self.node_notices.transaction_notices.lock(), Instant::now());
         if notices.pruned_at.is_none_or(|recorded_at| now - recorded_at >= NOTICE_PRUNE_INTERVAL) {
-            notices.sent_at.retain(|_, recorded_at| now - *recorded_at < TRANSACTION_NOTICE_REPEAT_INTERVAL);
+            notices
+                .sent_at
+                .retain(|_, (recorded_at, _)| now - *recorded_at < TRANSACTION_NOTICE_REPEAT_INTERVAL);
             notices.pruned_at = Some(now);
         }
         let mut has_new_notice = false;
         for &(state, first_offset) in transactions {
             let notice_key = (self.client_key(), lane, state, first_offset);
-            if notices.sent_at.len() >= MAX_TRANSACTION_NOTICES || notices.sent_at.contains_key(&notice_key) {
+            if notices.sent_at.len() >= MAX_TRANSACTION_NOTICES && !notices.sent_at.contains_key(&notice_key)
+            {
                 continue;
             }
-            notices.sent_at.insert(notice_key, now);
+            let (_, connections) = notices.sent_at.entry(notice_key).or_insert((now, Vec::new()));
+            if !self.join_notified(connections) {
+                continue;
+            }
             let notice = match state {
                 State::Stalled | State::Unspecified => {
                     "the consumer is waiting for an open transaction from an unreachable region"
@@ -135,6 +172,19 @@ impl GapNotices {
         has_new_notice
     }
 
+    /// Adds this connection to those that know of a transaction, and returns whether it needs the notice. It inherits
+    /// the notice of a closed connection, because an application that exits on an error would otherwise never get past it.
+    fn join_notified(&self, connections: &mut Vec<Weak<ConnectionNotices>>) -> bool {
+        let own = Arc::downgrade(&self.connection);
+        if connections.iter().any(|connection| connection.ptr_eq(&own)) {
+            return false;
+        }
+        let closed = connections.iter().position(|connection| connection.strong_count() == 0);
+        let inherited = closed.map(|index| connections.swap_remove(index));
+        connections.push(own);
+        inherited.is_none()
+    }
+
     fn client_key(&self) -> ClientKey {
         (self.client_address, self.client_id.as_str().bytes().take(MAX_CLIENT_ID_BYTES).collect())
     }
@@ -149,13 +199,42 @@ mod tests {
     use super::*;
     use crate::fake::LOCAL_ORIGIN;
 
+    const LANE: Lane = Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN };
+
+    fn connect(node: &GapNotices, software_name: &str, id: &'static str) -> GapNotices {
+        node.for_connection(uses_one_connection(software_name))
+            .for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id))
+    }
+
+    #[test]
+    fn consumers_that_share_a_client_id_get_their_own_gap_notices() {
+        let node = GapNotices::default();
+        for software_name in ["apache-kafka-java", "librdkafka", "confluent-kafka-python"] {
+            let consumers = [(); 3].map(|()| connect(&node, software_name, "shared"));
+            consumers[1].record_gap(LANE, Offset(7));
+            consumers[2].record_gap(LANE, Offset(9));
+            assert_eq!(connect(&node, "kgo", "shared").take_resume_offset(LANE), None);
+            let starts = consumers.map(|consumer| consumer.take_resume_offset(LANE));
+            assert_eq!(starts, [None, Some(Offset(7)), Some(Offset(9))]);
+        }
+    }
+
+    #[test]
+    fn transaction_notice_reaches_each_consumer_but_not_a_restarted_one() {
+        let node = GapNotices::default();
+        let is_notified = |consumer: &GapNotices| {
+            consumer.record_transaction_notices(LANE, Offset(3), &[(State::Skipped, Offset(3))])
+        };
+        let [first, second, restarted, third] = [(); 4].map(|()| connect(&node, "kgo", "shared"));
+        assert_eq!([&first, &second, &first, &second].map(is_notified), [true, true, false, false]);
+        drop(first);
+        assert_eq!([&second, &restarted, &third].map(is_notified), [false, false, true]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn notice_is_single_use_per_client_and_expires() {
-        let (node, lane) = (
-            GapNotices::default(),
-            Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN },
-        );
-        let new_client = |id| node.for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id));
+        let (node, lane) = (GapNotices::default(), LANE);
+        let new_client = |id| connect(&node, "kgo", id);
         new_client("a").record_gap(lane, Offset(7));
         assert_eq!(
             [new_client("b"), new_client("a"), new_client("a")].map(|client| client.take_resume_offset(lane)),

@@ -10,8 +10,8 @@ use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    AddPartitionsToTxnRequest, DescribeProducersRequest, EndTxnRequest, FetchRequest, InitProducerIdRequest,
-    MetadataRequest, ProduceRequest, TransactionalId,
+    AddPartitionsToTxnRequest, ApiVersionsRequest, DescribeProducersRequest, EndTxnRequest, FetchRequest,
+    InitProducerIdRequest, MetadataRequest, ProduceRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
 use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag, with_offset_and_epoch};
@@ -221,6 +221,17 @@ async fn gap_is_fetched_remotely_or_reported() {
     assert_eq!(client.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, 4, "the reset ends after the gap");
     assert_eq!(client.fetch("us.a", 4).await, Ok(vec![4]));
     assert_eq!(client.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, 0);
+    // All these connections have one address and client id. franz-go looks up offsets on a second connection.
+    for (software_name, starts) in [("librdkafka", [0, 4]), ("kgo", [4, 0])] {
+        let (mut notified, mut other) = (KafkaClient::connect(&eu).await, KafkaClient::connect(&eu).await);
+        let hello =
+            ApiVersionsRequest::default().with_client_software_name(StrBytes::from_static_str(software_name));
+        notified.call(3, hello.clone()).await;
+        other.call(3, hello).await;
+        assert_eq!(notified.fetch("us.a", 2).await, Err(ResponseError::OffsetOutOfRange));
+        assert_eq!(other.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, starts[0], "{software_name}");
+        assert_eq!(notified.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, starts[1], "{software_name}");
+    }
 
     ap.restart().await;
     // Restart region `eu`, because it would otherwise wait a minute before asking region `ap` for the missing events

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kafka_protocol::protocol::StrBytes;
@@ -14,7 +15,7 @@ use super::ListenerSettings;
 use super::error::RateLimitedErrorLog;
 use crate::backend::{Backend, Caller as _, Credentials, Peer};
 use crate::coordinator::GroupRegistry;
-use crate::gap_notices::GapNotices;
+use crate::gap_notices::{GapNotices, uses_one_connection};
 use crate::session::Session;
 
 /// State shared by all connections of a listener.
@@ -49,12 +50,18 @@ pub(super) struct ConnectionAuth<B: Backend> {
     peer: Peer,
     /// `None` until the client has authenticated.
     session: Mutex<Option<Session<B::Caller>>>,
+    uses_one_connection: AtomicBool,
 }
 
 impl<B: Backend> ConnectionAuth<B> {
     /// Creates the state of an unauthenticated connection.
     pub fn new(listener: Arc<Listener<B>>, peer: Peer) -> Self {
-        Self { listener, peer, session: Mutex::default() }
+        Self { listener, peer, session: Mutex::default(), uses_one_connection: AtomicBool::new(false) }
+    }
+
+    /// Records the client's library, which it names before its session begins.
+    pub fn set_software_name(&self, name: &str) {
+        self.uses_one_connection.store(uses_one_connection(name), Ordering::Relaxed);
     }
 
     pub fn listener(&self) -> &Listener<B> {
@@ -128,7 +135,9 @@ impl<B: Backend> ConnectionAuth<B> {
     }
 
     fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {
+        let gap_notices =
+            self.listener.gap_notices.for_connection(self.uses_one_connection.load(Ordering::Relaxed));
         Session::new(caller, self.peer.address.ip(), self.listener.groups.clone())
-            .with_gap_notices(self.listener.gap_notices.clone())
+            .with_gap_notices(gap_notices)
     }
 }

@@ -6,8 +6,8 @@
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{
-    ApiKey, RequestHeader, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
-    SaslHandshakeResponse,
+    ApiKey, ApiVersionsRequest, RequestHeader, SaslAuthenticateRequest, SaslAuthenticateResponse,
+    SaslHandshakeRequest, SaslHandshakeResponse,
 };
 use kafka_protocol::protocol::{Decodable as _, StrBytes};
 use meridian_wire::{ApiError, Reason};
@@ -97,7 +97,13 @@ pub(super) fn decide_frame_action<B: Backend>(
     }
     let mut request = Request { api_key: key, version, correlation_id, body: bytes };
     match key {
-        ApiKey::ApiVersions => Ok(FrameAction::Respond(request.encode_response(&versions::api_versions())?)),
+        ApiKey::ApiVersions => {
+            // The response does not depend on the body, so an invalid one is accepted.
+            if let Ok(body) = request.decode::<ApiVersionsRequest>() {
+                auth.set_software_name(&body.client_software_name);
+            }
+            Ok(FrameAction::Respond(request.encode_response(&versions::api_versions())?))
+        }
         ApiKey::SaslHandshake => {
             let sasl_request: SaslHandshakeRequest = request.decode()?;
             let mechanisms = SASL_MECHANISMS.map(StrBytes::from_static_str).to_vec();

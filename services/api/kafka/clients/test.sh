@@ -8,6 +8,7 @@
 # `drill` runs applications with `--survive region` through MERIDIAN_FAULTS (default: 9) region faults, on its own clusters.
 # `oauth` tests franz-go with access tokens that expire, on its own node.
 # `compaction` reads compacted topics with librdkafka, the Java client, franz-go, sarama, kafka-go and kafkajs, on its own node.
+# It also reads a partition that has a gap.
 # `zones` tests `client.rack` with librdkafka, the Java client and franz-go, on its own cluster with zones.
 # `isolation` cuts those clients' zone off. `moves` runs their transactions and groups while a topic is moved, restricted and converted.
 # The others run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
@@ -212,7 +213,7 @@ go_test() {
 test_python() {
     local tests=(-k 'not secure')
     [[ "$1" == plain ]] || tests=(-k secure)
-    pytest "${tests[@]}" --ignore=test_{compaction,connect,import,mirror_maker,moves,zone_isolation,zones}.py --ignore-glob 'test_failover*'
+    pytest "${tests[@]}" --ignore=test_{compaction,connect,gaps,import,mirror_maker,moves,zone_isolation,zones}.py --ignore-glob 'test_failover*'
 }
 test_connect() {
     [[ "$1" != plain ]] || pytest test_connect.py test_import.py test_mirror_maker.py
@@ -264,7 +265,7 @@ fi
 if [[ -n "$has_compaction" ]]; then
     start compaction --regions us
     echo 'Kafka clients: compaction, on one node'
-    pytest --basetemp "$folder/consumers" test_compaction.py
+    pytest --basetemp "$folder/consumers" test_compaction.py test_gaps.py
     end
 fi
 if [[ -n "$has_zones" ]]; then

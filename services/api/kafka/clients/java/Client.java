@@ -8,6 +8,7 @@ import java.util.Scanner;
 import org.apache.kafka.clients.consumer.ConsumerRecords;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.consumer.KafkaShareConsumer;
+import org.apache.kafka.clients.consumer.OffsetOutOfRangeException;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.TopicPartition;
@@ -22,7 +23,8 @@ public class Client {
         Map<String, Object> group = Map.of("bootstrap.servers", bootstrap, "group.id", name);
         if (mode.equals("committed")) {
             group = Map.of("bootstrap.servers", bootstrap, "group.id", name, "auto.offset.reset", "earliest",
-                "isolation.level", "read_committed", "client.rack", System.getenv().getOrDefault("CLIENT_RACK", ""));
+                "isolation.level", "read_committed", "client.rack", System.getenv().getOrDefault("CLIENT_RACK", ""),
+                "client.id", name);
         }
         if (mode.equals("consume") || mode.equals("committed")) {
             var consumer = new KafkaConsumer<>(group, new StringDeserializer(), new StringDeserializer());
@@ -39,6 +41,22 @@ public class Client {
             consumer.assign(partitions.map(each -> new TopicPartition(topic, each.partition())).toList());
             while (true) {
                 report(consumer.poll(POLL_TIMEOUT));
+            }
+        }
+        if (mode.equals("no-reset")) {
+            Map<String, Object> settings =
+                Map.of("bootstrap.servers", bootstrap, "client.id", name, "auto.offset.reset", "none");
+            var consumer = new KafkaConsumer<>(settings, new StringDeserializer(), new StringDeserializer());
+            var partitions = List.of(new TopicPartition(topic, 0));
+            consumer.assign(partitions);
+            consumer.seek(partitions.get(0), 0);
+            while (true) {
+                try {
+                    report(consumer.poll(POLL_TIMEOUT));
+                } catch (OffsetOutOfRangeException error) {
+                    System.out.println("out of range");
+                    consumer.pause(partitions);
+                }
             }
         }
         if (mode.equals("share")) {

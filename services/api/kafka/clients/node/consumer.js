@@ -2,10 +2,10 @@
 
 import { Kafka } from 'kafkajs';
 
-const [bootstrap, topic, groupId] = process.argv.slice(3);
+const [mode, bootstrap, topic, groupId] = process.argv.slice(2);
 const consumer = new Kafka({ brokers: [bootstrap] }).consumer({ groupId });
 await consumer.connect();
-await consumer.subscribe({ topics: [topic] });
+await consumer.subscribe({ topics: [topic], fromBeginning: mode === 'committed' });
 await consumer.run({
   eachMessage: async ({ partition, message }) => {
     process.stdout.write(`event ${partition} ${message.offset} ${message.key} ${message.value}\n`);

@@ -5,7 +5,9 @@ only) the share group NAME. Mode `produce` publishes each line of standard input
 `event PARTITION OFFSET KEY VALUE` for each event that is received or acknowledged. Mode `assign` (`LIBRARIES` only)
 reads all committed events without a group, with CLIENT_RACK as its `client.rack`. These libraries also have
 `committed`, which reads them in the group NAME, and `transact`, which is like `produce`, but ends a transaction at the
-lines `commit` and `abort`.
+lines `commit` and `abort`. Mode `no-reset` (librdkafka and Java) reads partition 0 from offset 0 without a reset
+policy. At OFFSET_OUT_OF_RANGE it prints `out of range` and stays connected. Its `client.id` is NAME, as in `committed`.
+In the other libraries, `committed` makes a new group start at the beginning.
 """
 
 from __future__ import annotations

@@ -10,7 +10,10 @@ from typing import Any
 import confluent_kafka
 
 
-def report(error: object, record: Any) -> None:  # noqa: ANN401 (most of a message's fields are optional)
+def report(error: confluent_kafka.KafkaError | None, record: Any) -> None:  # noqa: ANN401 (most of a message's fields are optional)
+    if error and error.code() == confluent_kafka.KafkaError._AUTO_OFFSET_RESET:
+        print("out of range", flush=True)
+        return
     if error:
         print(error, flush=True)
         os._exit(1)
@@ -39,9 +42,11 @@ def main(mode: str, bootstrap: str, topic: str, name: str) -> None:
         rack = os.environ.get("CLIENT_RACK", "")
         settings: dict[str, Any] = {"bootstrap.servers": bootstrap, "group.id": name, "client.rack": rack}
         if mode == "committed":
-            settings["auto.offset.reset"] = "earliest"
+            settings |= {"auto.offset.reset": "earliest", "client.id": name}
+        if mode == "no-reset":
+            settings |= {"auto.offset.reset": "error", "client.id": name, "enable.auto.commit": False}
         consumer = confluent_kafka.Consumer(settings)
-        if mode == "assign":
+        if mode in ("assign", "no-reset"):
             partitions = consumer.list_topics(topic).topics[topic].partitions
             consumer.assign([confluent_kafka.TopicPartition(topic, partition, 0) for partition in partitions])
         else:

@@ -35,7 +35,12 @@ func consumeWithKafkaGo(brokers []string, topic, group string) error {
 
 func consumeWithSarama(brokers []string, topic, group string) error {
 	sarama.Logger = log.Default()
-	member, err := sarama.NewConsumerGroup(brokers, group, sarama.NewConfig())
+	config := sarama.NewConfig()
+	if os.Args[2] == "committed" {
+		config.Consumer.Offsets.Initial = sarama.OffsetOldest
+		config.Consumer.IsolationLevel = sarama.ReadCommitted
+	}
+	member, err := sarama.NewConsumerGroup(brokers, group, config)
 	for err == nil {
 		err = member.Consume(context.Background(), []string{topic}, printer{})
 	}

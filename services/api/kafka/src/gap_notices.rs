@@ -3,8 +3,8 @@
 //!
 //! Kafka's logs have no gaps in the middle, and its only way to report missing offsets is OFFSET_OUT_OF_RANGE. After
 //! that error, a consumer with `auto.offset.reset=earliest` would go back to the start of the partition, read up to the
-//! gap again, and loop. The notified client's next offset lookup therefore reports that the partition starts at the end
-//! of the gap. Other clients still get the events before the gap.
+//! gap again, and loop. Until the notified client resumes, its offset lookups therefore report that the partition starts
+//! at the end of the gap. Other clients still get the events before the gap.
 //!
 //! Consumers on one host, or behind one proxy, often share a client id. Their connections tell them apart, except for
 //! the offset lookups of a library that may use another connection than for its fetches.
@@ -15,6 +15,7 @@
 //! conversion are reported like a skipped transaction, for the same reason.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -25,8 +26,7 @@ use meridian_wire::v1::stalled_transaction::State;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a gap notice stays valid. During this time, the notified client's next offset lookup reports the end of the
-/// gap as the partition's start.
+/// How long a gap notice stays valid if its client does not resume.
 const GAP_NOTICE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of gap notices that a node remembers. If a client's notice is dropped, the client restarts from the
 /// beginning of the partition and reaches the gap again.
@@ -45,8 +45,13 @@ const MAX_CLIENT_ID_BYTES: usize = 128;
 
 /// The address and the client id.
 type ClientKey = (Option<IpAddr>, Vec<u8>);
-/// End offset and report time of each gap.
-type GapNoticeMap = HashMap<(ClientKey, Lane), (Offset, Instant)>;
+type GapNoticeMap = HashMap<(ClientKey, Lane), GapNotice>;
+
+struct GapNotice {
+    resume_offset: Offset,
+    sent_at: Instant,
+    connection: Weak<ConnectionNotices>,
+}
 
 /// When each client was first notified of each stalled or skipped transaction, and the connections that know of it.
 #[derive(Default)]
@@ -91,7 +96,7 @@ impl GapNotices {
         Self { connection: Arc::new(connection), ..self.clone() }
     }
 
-    /// Returns a handle to this node's gap notices that records and takes only the notices of the given client.
+    /// Returns a handle to this node's gap notices that records and returns only the notices of the given client.
     pub fn for_client(&self, address: IpAddr, client_id: StrBytes) -> Self {
         Self { client_address: Some(address), client_id, ..self.clone() }
     }
@@ -111,15 +116,37 @@ impl GapNotices {
         if gaps.len() >= MAX_GAP_NOTICES {
             gaps.clear();
         }
-        gaps.insert((client, lane), (resume_offset, Instant::now()));
+        let connection = Arc::downgrade(&self.connection);
+        gaps.insert((client, lane), GapNotice { resume_offset, sent_at: Instant::now(), connection });
     }
 
     /// If a gap in `lane` was reported to the client within `GAP_NOTICE_TTL`, returns the offset at which the client
-    /// should resume. Removes the record of that gap, so a second call returns `None`.
-    pub fn take_resume_offset(&self, lane: Lane) -> Option<Offset> {
+    /// should resume. The notice remains, because sarama and kafka-go make several lookups for one reset.
+    pub fn resume_offset(&self, lane: Lane) -> Option<Offset> {
         let (notices, client) = self.gap_notices();
-        let (resume_offset, recorded_at) = notices.lock().remove(&(client, lane))?;
-        (recorded_at.elapsed() < GAP_NOTICE_TTL).then_some(resume_offset)
+        let gaps = notices.lock();
+        let notice = gaps.get(&(client, lane))?;
+        (notice.sent_at.elapsed() < GAP_NOTICE_TTL).then_some(notice.resume_offset)
+    }
+
+    /// Removes the notices of the gaps that the client's fetch offsets have passed. A later offset on another connection
+    /// does not count, because it may be that of another consumer with the same client id.
+    pub fn forget_passed_gaps(&self, fetch_offsets: impl Iterator<Item = (Lane, Offset)>) {
+        let (notices, client) = self.gap_notices();
+        let mut gaps = notices.lock();
+        if gaps.is_empty() {
+            return;
+        }
+        for (lane, offset) in fetch_offsets {
+            if let Entry::Occupied(entry) = gaps.entry((client.clone(), lane)) {
+                let notice = entry.get();
+                let is_notified_connection = notice.connection.as_ptr() == Arc::as_ptr(&self.connection);
+                if offset == notice.resume_offset || (offset > notice.resume_offset && is_notified_connection)
+                {
+                    entry.remove();
+                }
+            }
+        }
     }
 
     /// Records notices of stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether
@@ -213,8 +240,8 @@ mod tests {
             let consumers = [(); 3].map(|()| connect(&node, software_name, "shared"));
             consumers[1].record_gap(LANE, Offset(7));
             consumers[2].record_gap(LANE, Offset(9));
-            assert_eq!(connect(&node, "kgo", "shared").take_resume_offset(LANE), None);
-            let starts = consumers.map(|consumer| consumer.take_resume_offset(LANE));
+            assert_eq!(connect(&node, "kgo", "shared").resume_offset(LANE), None);
+            let starts = consumers.map(|consumer| consumer.resume_offset(LANE));
             assert_eq!(starts, [None, Some(Offset(7)), Some(Offset(9))]);
         }
     }
@@ -232,16 +259,23 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn notice_is_single_use_per_client_and_expires() {
-        let (node, lane) = (GapNotices::default(), LANE);
-        let new_client = |id| connect(&node, "kgo", id);
-        new_client("a").record_gap(lane, Offset(7));
-        assert_eq!(
-            [new_client("b"), new_client("a"), new_client("a")].map(|client| client.take_resume_offset(lane)),
-            [None, Some(Offset(7)), None]
-        );
-        new_client("a").record_gap(lane, Offset(7));
+    async fn gap_notice_lasts_until_its_client_resumes_or_it_expires() {
+        let node = GapNotices::default();
+        let [notified, same_id, other_id] = ["a", "a", "b"].map(|id| connect(&node, "kgo", id));
+        for (client, fetch_offset, remains) in [
+            (&notified, 5, true),
+            (&notified, 9, false),
+            (&same_id, 7, false),
+            (&other_id, 7, true),
+            (&same_id, 9, true),
+        ] {
+            notified.record_gap(LANE, Offset(7));
+            client.forget_passed_gaps([(LANE, Offset(fetch_offset))].into_iter());
+            let expected = remains.then_some(Offset(7));
+            let starts = [&other_id, &same_id, &notified].map(|client| client.resume_offset(LANE));
+            assert_eq!(starts, [None, expected, expected], "after a fetch at {fetch_offset}");
+        }
         tokio::time::advance(GAP_NOTICE_TTL).await;
-        assert_eq!(new_client("a").take_resume_offset(lane), None);
+        assert_eq!(notified.resume_offset(LANE), None);
     }
 }

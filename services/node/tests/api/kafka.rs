@@ -222,7 +222,7 @@ async fn gap_is_fetched_remotely_or_reported() {
     assert_eq!(client.fetch("us.a", 4).await, Ok(vec![4]));
     assert_eq!(client.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, 0);
     // All these connections have one address and client id. franz-go looks up offsets on a second connection.
-    for (software_name, starts) in [("librdkafka", [0, 4]), ("kgo", [4, 0])] {
+    for (software_name, starts) in [("librdkafka", [0, 4]), ("kgo", [4, 4])] {
         let (mut notified, mut other) = (KafkaClient::connect(&eu).await, KafkaClient::connect(&eu).await);
         let hello =
             ApiVersionsRequest::default().with_client_software_name(StrBytes::from_static_str(software_name));

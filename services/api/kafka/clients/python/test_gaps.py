@@ -21,11 +21,6 @@ from regions import TIMEOUT_SECONDS, meridian, wait_until
 BEFORE_GAP = [(0, "a"), (1, "b")]
 LAST_LOST_OFFSET = 4
 EVENTS = [*BEFORE_GAP, (5, "c"), (6, "d")]
-# Only the first offset lookup after the error reports the end of the gap, so these libraries never get past it.
-DEFECTS = {
-    "sarama": pytest.mark.xfail(run=False, reason="looks up the partition's end before its start"),
-    "kafka-go": pytest.mark.xfail(run=False, reason="fails to read the first lookup's response, and reconnects"),
-}
 
 
 def call(service: str, method: str, **fields: object) -> Any:  # noqa: ANN401 (the messages are compiled at run time)
@@ -67,7 +62,7 @@ def received(consumer: Application) -> list[tuple[int, str]]:
     return [(record.offset, record.value) for record in consumer.records()]
 
 
-@pytest.mark.parametrize("library", [pytest.param(name, marks=DEFECTS.get(name, ())) for name in CONSUMER_LIBRARIES])
+@pytest.mark.parametrize("library", CONSUMER_LIBRARIES)
 def test_earliest_resumes_after_the_gap(library: str, java: Programs, topic: str) -> None:
     consumer = Application(java, library, "committed", "us", topic)
     consumer.wait_for(["d"])
@@ -91,7 +86,7 @@ def test_earliest_resumes_after_the_gap_in_kafka_python(topic: str) -> None:
 def test_a_shared_client_id_skips_no_events(library: str, java: Programs, topic: str) -> None:
     stopped = Application(java, library, "no-reset", "us", topic)
     wait_until(lambda: "out of range\n" in stopped.log_path.read_text(), f"the error in {stopped.log_path}")
-    # The node now holds the end of the gap for the first consumer's next offset lookup. The second must not get it.
+    # The node now holds the end of the gap for the first consumer's offset lookups. The second must not get it.
     second = Application(java, library, "committed", "us", topic)
     second.wait_for(["d"])
     assert received(second) == EVENTS

@@ -346,6 +346,11 @@ impl FetchCollector {
         }
     }
 
+    /// The offsets that the client asked for, in the partitions that have no error.
+    pub fn fetch_offsets(&self) -> impl Iterator<Item = (Lane, Offset)> {
+        self.partitions.iter().flatten().map(|partition| (partition.lane, partition.fetch_offset))
+    }
+
     /// Lanes that get OFFSET_OUT_OF_RANGE because events are missing, and the offset at which each resumes.
     pub fn gap_resume_offsets(&self) -> &[(Lane, Offset)] {
         &self.gap_resume_offsets
@@ -453,6 +458,7 @@ impl FetchCollector {
     pub fn into_responses(self) -> (Vec<PartitionResponse>, MemoryPermits) {
         let response = |partition_read: Result<PartitionReadState, ResponseError>| match partition_read {
             Ok(partition_read) => partition_read.into_response(),
+            // librdkafka would reset to a log start offset in this response, without the lookup that skips a gap.
             Err(error) => PartitionResponse {
                 data: PartitionData::default().with_error_code(error.code()).with_high_watermark(-1),
                 records: PartitionRecords::default(),

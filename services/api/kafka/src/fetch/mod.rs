@@ -81,6 +81,7 @@ async fn handle_fetch<C: Caller>(
         resolve_partitions(caller, &pending_fetch.partition_fetches),
         options.max_bytes.min(egress_limit_bytes),
     );
+    gap_notices.forget_passed_gaps(collector.fetch_offsets());
     if options.read_committed {
         collector.enable_read_committed();
     }

@@ -170,7 +170,7 @@ fn requested_partition_offsets(
 /// Moves the start of `extent` past a gap that was reported to the client, so that the client's offset reset skips the
 /// gap.
 fn skip_reported_gap(extent: LaneOffsets, gap_notices: &GapNotices) -> LaneOffsets {
-    let Some(resume_offset) = gap_notices.take_resume_offset(extent.lane) else { return extent };
+    let Some(resume_offset) = gap_notices.resume_offset(extent.lane) else { return extent };
     let start_offset = extent.start_offset.max(resume_offset.min(extent.end_offset));
     LaneOffsets {
         start_offset,

@@ -53,10 +53,12 @@ struct GapNotice {
     connection: Weak<ConnectionNotices>,
 }
 
-/// When each client was first notified of each stalled or skipped transaction, and the connections that know of it.
+/// When a client was first notified of a stalled or skipped transaction, and the connections that know of it.
+type TransactionNotice = (Instant, Vec<Weak<ConnectionNotices>>);
+
 #[derive(Default)]
 struct StalledTransactionNotices {
-    sent_at: HashMap<(ClientKey, Lane, State, Offset), (Instant, Vec<Weak<ConnectionNotices>>)>,
+    sent_at: HashMap<(ClientKey, Lane, State, Offset), TransactionNotice>,
     pruned_at: Option<Instant>,
 }
 

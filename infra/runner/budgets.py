@@ -163,6 +163,8 @@ MEASURED = {
     **parts("faults", 8, Budget(cpu=600, elapsed=720)),
     **parts("kubernetes:other", 8, Budget(cpu=45, elapsed=710)),
     "kubernetes:outage": Budget(cpu=15, elapsed=900),
+    "released:0.3.0:rust": Budget(cpu=110, elapsed=300),
+    **parts("browser:other", 3, Budget(cpu=270, elapsed=400)),
 }
 # These include the builds that a scenario needs on a new machine. A scenario joins the rotation by moving to MEASURED.
 ESTIMATED = {
@@ -177,14 +179,12 @@ ESTIMATED = {
     "model:long:regional-1": Budget(cpu=580, elapsed=460),
     "model:long:home-3": Budget(cpu=800, elapsed=600),
     "model:long:ordered-3": Budget(cpu=1400, elapsed=720),
-    **parts("browser:other", 3, Budget(cpu=350, elapsed=480)),
     "install:rust": Budget(cpu=700, elapsed=420),
     "install:server": Budget(cpu=6600, elapsed=3900),
     "benches": Budget(cpu=1400, elapsed=900),
     "cloud:aws": Budget(cpu=8400, elapsed=5400),
     "release": Budget(cpu=6300, elapsed=4200),
     "released:0.2.0:rust": Budget(cpu=350, elapsed=300),
-    "released:0.3.0:rust": Budget(cpu=350, elapsed=300),
     "released:0.2.0:rust-source": Budget(cpu=250, elapsed=240),
 }
 BUDGETS = MEASURED | ESTIMATED

@@ -68,7 +68,8 @@ SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
 NODE_SIMULATION_TESTS = "binary_id(meridian-sim-nodes::seeds)"
 COMMAND_CLUSTER_TESTS = "(binary_id(meridian-cli::cli) & test(/^secure_cluster::/))"
 FAILOVER_CLUSTER_TESTS = "(binary_id(meridian-node::api) & test(/^(survival|transaction_cuts::|failback::)/))"
-MOVE_CLUSTER_TESTS = "(binary_id(meridian-node::api) & test(/^(residency::tenant_moves|lost_sources)::/))"
+MOVE_CLUSTER_PREFIXES = ["residency::tenant_moves::", "lost_sources::", "remove_region::region_with_the_only_copy_"]
+MOVE_CLUSTER_TESTS = f"(binary_id(meridian-node::api) & {starting_with(MOVE_CLUSTER_PREFIXES)})"
 # `rust-tests` runs all other Rust tests.
 CLUSTER_TESTS = f"{COMMAND_CLUSTER_TESTS} | {FAILOVER_CLUSTER_TESTS} | {MOVE_CLUSTER_TESTS}"
 SCENARIO_TESTS = f"({CHAOS_TESTS} | {SIMULATION_TESTS} | {NODE_SIMULATION_TESTS} | {CLUSTER_TESTS})"

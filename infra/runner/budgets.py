@@ -70,7 +70,7 @@ MEASURED = {
     "sim:tiering": Budget(cpu=180, elapsed=120),
     "sim:placement": Budget(cpu=300, elapsed=200),
     "sim:conversions": Budget(cpu=300, elapsed=200),
-    "sim:moves": Budget(cpu=460, elapsed=300),
+    "sim:moves": Budget(cpu=520, elapsed=340),
     "sim:features": Budget(cpu=690, elapsed=420),
     "sim:coverage": Budget(cpu=360, elapsed=210),
     "model:ordered-1": Budget(cpu=145, elapsed=125),

@@ -260,6 +260,12 @@ fn moves_survive_a_rollback_of_the_only_region() {
     next_seed_reaches("800640", &["recovery of a custodian", "tiered"], &["move: BucketRecovery finished"]);
 }
 
+/// The returning region is still filling its bucket when `verify --wait` starts.
+#[test]
+fn moves_are_verified_once_their_gaps_are_filled() {
+    next_seed_reaches("2133002", &["tiered by size", "move Return"], &["move: copies verified"]);
+}
+
 #[test]
 fn moves_with_a_deliberate_bug_are_caught() {
     simulator(&["mutants", "SwitchWithoutTail"], 0);

@@ -6,7 +6,7 @@ pub mod excluded;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures::future::{join, join_all, select_ok};
+use futures::future::{join_all, join3, select_ok};
 use meridian_connect::target::{ConnectionFlags, RegionClient};
 use meridian_sdk::LaneExtent;
 use meridian_sdk::residency::{active_regions, is_stored_in};
@@ -34,7 +34,7 @@ pub struct Args {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// How long to keep retrying while mirrors are behind or unreachable.
+    /// How long to keep retrying while mirrors are behind or unreachable, or have gaps that can be filled.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = human::parse_duration)]
     wait: Duration,
     /// How long to wait for a response before reporting a region as unreachable. This does not limit the total read
@@ -70,6 +70,13 @@ async fn describe_stream(regions: &[RegionClient], stream: &str) -> Option<Strea
     Some(select_ok(regions.iter().map(|region| Box::pin(region.admin.get_stream(stream)))).await.ok()?.0)
 }
 
+/// Returns whether a region lacks events of the stream that another region has.
+async fn has_fillable_gap(regions: &[RegionClient], stream: &str) -> bool {
+    let responses = join_all(regions.iter().map(|region| Box::pin(region.admin.list_gaps()))).await;
+    let mut gaps = responses.into_iter().flatten().flatten();
+    gaps.any(|gap| gap.stream == stream && !gap.is_expired && !gap.held_by.is_empty())
+}
+
 pub async fn run(args: Args) -> CommandOutcome {
     let regions = args.connection.all_region_clients(args.timeout).await?;
     let deadline = Instant::now() + args.wait;
@@ -82,9 +89,13 @@ pub async fn run(args: Args) -> CommandOutcome {
         let comparison = async {
             Ok(verify_telling(&args.stream, &copies, &|progress| read_progress.update(progress)).await)
         };
-        let (before, result) =
-            join(describe_stream(&regions, &args.stream), futures::future::try_join(lookup, comparison))
-                .await;
+        let gap_check = async { Instant::now() < deadline && has_fillable_gap(&regions, &args.stream).await };
+        let (before, had_fillable_gap, result) = join3(
+            describe_stream(&regions, &args.stream),
+            gap_check,
+            futures::future::try_join(lookup, comparison),
+        )
+        .await;
         let (report, excluded) = match result {
             Ok(((), report)) => (report, Vec::new()),
             Err(restriction) => {
@@ -111,6 +122,13 @@ pub async fn run(args: Args) -> CommandOutcome {
             && (before.shards != after.shards || before.shard_move.is_some() || after.shard_move.is_some())
         {
             tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        // A lane lacks events, like a damaged one, until its region has filled the gap.
+        if had_fillable_gap && !could_regions_converge(&report) {
+            while Instant::now() < deadline && has_fillable_gap(&regions, &args.stream).await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
             continue;
         }
         if has_verification_passed(&report, &excluded)

@@ -1,6 +1,7 @@
 //! Tests a region that dies with an open Kafka transaction. The other region reports the stall and can skip it, even
 //! though the catalog has no majority.
 
+use std::net::TcpStream;
 use std::time::Duration;
 
 use meridian_chaos::{ClusterSetup, CommandOutput, TestCluster, get, wait_until};
@@ -120,13 +121,14 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     let kafka_listener = kafka_address(&cluster, "eu");
     assert_eq!(fetch_read_committed_summary(&kafka_listener, "us.orders"), (0, 0));
     wait_until("a worker sees the stall", WAIT_TIMEOUT, || check_worker_sees_stall(&cluster));
+    let kafka_consumer = TcpStream::connect(&kafka_listener).expect("a connection");
     wait_until("a Kafka consumer sees the stall", WAIT_TIMEOUT, || {
-        match fetch_error_code(&kafka_listener, "us.orders", 0) {
+        match fetch_error_code(&kafka_consumer, "us.orders", 0) {
             UNKNOWN_SERVER_ERROR => Ok(()),
             code => Err(format!("error {code}")),
         }
     });
-    assert_eq!(fetch_error_code(&kafka_listener, "us.orders", 0), 0, "the stall is reported only once");
+    assert_eq!(fetch_error_code(&kafka_consumer, "us.orders", 0), 0, "the stall is reported only once");
     cluster.publish("eu", OTHER_STREAM, &NON_TRANSACTIONAL_EVENTS.map(str::to_owned), &["--text"]);
     let backup_temp_dir = tempfile::tempdir().expect("create a temporary directory");
     let backup_dir = backup_temp_dir.path().to_str().expect("UTF-8");
@@ -154,7 +156,7 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     }
     assert_eq!(fetch_read_committed_summary(&kafka_listener, "us.orders"), (4, 1));
     assert_eq!(
-        [0, 0].map(|from| fetch_error_code(&kafka_listener, "us.orders", from)),
+        [0, 0].map(|from| fetch_error_code(&kafka_consumer, "us.orders", from)),
         [UNKNOWN_SERVER_ERROR, 0]
     );
 
@@ -190,8 +192,9 @@ fn stalled_transaction_is_reported_skipped_and_readable_after_late_commit() {
     assert_gauge(&cluster, "skipped_committed_transactions", 1);
     assert_eq!(stdout_lines(&consume_in_eu(&cluster, &["--until-caught-up"])), ["undecided", "a", "b", "c"]);
     assert_eq!(fetch_read_committed_summary(&kafka_listener, "us.orders"), (5, 0));
+    let kafka_consumer = TcpStream::connect(&kafka_listener).expect("a connection");
     assert_eq!(
-        [4, 4].map(|from| fetch_error_code(&kafka_listener, "us.orders", from)),
+        [4, 4].map(|from| fetch_error_code(&kafka_consumer, "us.orders", from)),
         [UNKNOWN_SERVER_ERROR, 0]
     );
 

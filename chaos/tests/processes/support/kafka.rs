@@ -129,7 +129,7 @@ pub fn fetch_read_committed_summary(address: &str, topic: &str) -> (i64, i32) {
 
 /// Sends one `read_committed` Fetch request and returns the error code of partition 0. The request is version 12, which
 /// has compact strings and tagged fields.
-pub fn fetch_error_code(address: &str, topic: &str, fetch_offset: i64) -> i16 {
+pub fn fetch_error_code(connection: &TcpStream, topic: &str, fetch_offset: i64) -> i16 {
     let (unset, max_bytes) = ((-1_i32).to_be_bytes(), 1_000_000_i32.to_be_bytes());
     let header = [
         &FETCH_KEY_AND_VERSION.0.to_be_bytes()[..],
@@ -151,7 +151,7 @@ pub fn fetch_error_code(address: &str, topic: &str, fetch_offset: i64) -> i16 {
         [&unset[..], &fetch_offset.to_be_bytes(), &unset, &(-1_i64).to_be_bytes(), &max_bytes].concat();
     // The last five bytes: no partition tags, no topic tags, no forgotten topics, no rack, and no request tags.
     let request = [&header[..], &fetch_options, &topic_prefix, &partition, &[0, 0, 1, 1, 0]].concat();
-    let response = send_and_receive(address, &request).expect("an answer");
+    let response = exchange(connection, &request).expect("an answer");
     // The response starts with 11 bytes: header tags, throttle i32, error i16 and session i32.
     let error_offset = 11 + topic_prefix.len();
     i16::from_be_bytes([response[error_offset], response[error_offset + 1]])
@@ -197,7 +197,10 @@ fn request_until_ok(
 
 /// Sends a request and returns the response without its length and correlation ID.
 fn send_and_receive(address: &str, request: &[u8]) -> std::io::Result<Vec<u8>> {
-    let mut connection = TcpStream::connect(address)?;
+    exchange(&TcpStream::connect(address)?, request)
+}
+
+fn exchange(mut connection: &TcpStream, request: &[u8]) -> std::io::Result<Vec<u8>> {
     connection.set_read_timeout(Some(REQUEST_TIMEOUT))?;
     connection.write_all(&u32::try_from(request.len()).expect("a short request").to_be_bytes())?;
     connection.write_all(request)?;

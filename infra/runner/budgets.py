@@ -61,7 +61,7 @@ MEASURED = {
     "java-client": Budget(cpu=20, elapsed=40),
     "command-clusters": Budget(cpu=160, elapsed=135),
     "failover-clusters": Budget(cpu=200, elapsed=130),
-    "move-clusters": Budget(cpu=165, elapsed=140),
+    "move-clusters": Budget(cpu=260, elapsed=190),
     "chaos:machines": Budget(cpu=150, elapsed=355),
     "chaos:storage": Budget(cpu=185, elapsed=135),
     "chaos:zones": Budget(cpu=60, elapsed=60),

@@ -277,6 +277,26 @@ tests:
       - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianDiskErasureOverdue"}', value: 1}]}
       - {expr: *firing, eval_time: 21m, exp_samples: []}
 
+  - name: MeridianExpiryDelayed by a clock that was ahead
+    interval: 1m
+    input_series:
+      - {series: 'meridian_retention_events_ahead_seconds{instance="us-1"}', values: '600 10800-60x19 0'}
+      - {series: 'meridian_retention_clock_lag_seconds{instance="us-1"}', values: '10+0x21'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianExpiryDelayed"}', value: 1}]}
+      - {expr: *firing, eval_time: 21m, exp_samples: []}
+
+  - name: MeridianExpiryDelayed by a long downtime
+    interval: 1m
+    input_series:
+      - {series: 'meridian_retention_events_ahead_seconds{instance="us-1"}', values: '0+0x21'}
+      - {series: 'meridian_retention_clock_lag_seconds{instance="us-1"}', values: '10 172800+0x19 10'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: []}
+      - {expr: *firing, eval_time: 16m, exp_samples: [{labels: '{alertname="MeridianExpiryDelayed"}', value: 1}]}
+      - {expr: *firing, eval_time: 21m, exp_samples: []}
+
   - name: MeridianBucketUnusable
     interval: 1m
     input_series:

@@ -218,6 +218,14 @@ groups:
           summary: "Deleted events are still on the disk of {{ $labels.instance }}, {{ $value | humanizeDuration }} after the deadline"
           runbook_url: docs/operate/runbook.md#meridiandiskerasureoverdue
 
+      - alert: MeridianExpiryDelayed
+        expr: meridian_retention_events_ahead_seconds + meridian_retention_clock_lag_seconds > 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Events expire {{ $value | humanizeDuration }} late on {{ $labels.instance }}"
+          runbook_url: docs/operate/runbook.md#meridianexpirydelayed
+
       - alert: MeridianBucketUnusable
         expr: meridian_tier_store_usable == 0
         for: 5m

@@ -42,6 +42,7 @@ mod kafka_client;
 mod kafka_groups;
 mod lag;
 mod late_events;
+mod late_expiry;
 mod latest;
 mod latest_by_key;
 mod link_controls;

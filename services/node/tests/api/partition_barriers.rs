@@ -17,7 +17,7 @@ use crate::support::*;
 const KEY_COUNT: usize = 16;
 
 /// A clock that is ahead by this number of milliseconds.
-struct SkewedClock(AtomicU64);
+pub struct SkewedClock(pub AtomicU64);
 
 impl Clock for SkewedClock {
     fn now(&self) -> Timestamp {

@@ -13,6 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{Atomic, Gauge};
 
 use crate::admin::Admin;
+use crate::operate::expiry_gauges::update_expiry_gauges;
 use crate::operate::group_gauges::update_group_gauges;
 use meridian_transport::metrics::{
     GroupLabel, Metrics, RegionLabel, SettableCounter as _, SourceLabel, TenantLabel,
@@ -34,9 +35,12 @@ pub async fn collect_metrics(admin: &Admin) {
     for region in admin.catalog().state().regions().filter(|region| region.state == RegionState::Removed) {
         remove_link_gauges(metrics, &SourceLabel { source: region.name.to_string() });
     }
-    // The export visits the counters of all streams, which must not delay the publishes on this worker thread.
+    // The export visits all streams and reads the index, which must not delay the publishes on this worker thread.
     let exporter = admin.clone();
     let export = move || {
+        if let Err(error) = update_expiry_gauges(&exporter) {
+            tracing::warn!(%error, "cannot read the index to update the retention metrics");
+        }
         exporter.gateway().stream_counter_table().export(&exporter.catalog().state(), exporter.metrics())
     };
     drop(tokio::task::spawn_blocking(export).await);

@@ -14,6 +14,7 @@ mod convert_stream;
 pub(crate) mod diverged_mirrors;
 pub mod drain;
 pub mod dry_run_service;
+mod expiry_gauges;
 pub mod extra_listeners;
 pub mod failover;
 pub mod gauges;

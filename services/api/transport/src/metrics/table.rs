@@ -247,6 +247,8 @@ metrics! {
         volume_dead_bytes: Gauge, "Reclaimable part of volume_size_bytes: data that was deleted or rewritten elsewhere";
         volume_dead_age_seconds: Gauge, "Seconds for which the oldest deleted data has been in the volume's files; 0 if there is none";
         volume_dead_age_limit_seconds: OptionalGauge, "Configured seconds after which deleted data is removed from the volume's files (`storage.dropped_leaves_within`)";
+        retention_events_ahead_seconds: OptionalGauge, "Seconds by which the latest receive time of a stored event is ahead of this node's clock, among streams with a time limit; 0 up to a minute";
+        retention_clock_lag_seconds: OptionalGauge, "Seconds by which the time that the last retention check used is behind this node's clock; 0 if no stream has a time limit";
         volume_written_bytes: Counter, "Bytes written to the volume, including rewritten data";
         volume_reused_files: Counter, "Volume files that were emptied and reused";
         volume_round_seconds: Histogram = duration_histogram(0.000_05), "Seconds to write and sync one group commit to the volume";

@@ -1,4 +1,4 @@
-//! Checks disk sync latency, free space and data integrity.
+//! Checks disk sync latency, free space, data integrity and overdue deletions.
 
 use std::time::Duration;
 
@@ -19,6 +19,8 @@ const TIME_TO_FULL_DISK_WARNING_THRESHOLD: Duration = Duration::from_secs(3 * 24
 const TIME_TO_FULL_DISK_PROBLEM_THRESHOLD: Duration = Duration::from_secs(4 * 3600);
 /// Time allowed for rewriting a file after `storage.dropped_leaves_within`, as in the alert.
 const ERASURE_GRACE_PERIOD: Duration = Duration::from_secs(3600);
+/// The check warns if events expire later than this, as the alert does.
+const EXPIRY_DELAY_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
 
 pub fn check_fsync_latency(facts: &ClusterDiagnostics) -> Vec<Finding> {
     facts.nodes.iter().filter_map(check_node_fsync_latency).collect()
@@ -150,6 +152,40 @@ fn erasure_delay(metrics: &str) -> Option<Duration> {
     (delay > ERASURE_GRACE_PERIOD).then_some(delay)
 }
 
+/// Warns about nodes on which a clock error or a long downtime delays the expiry of events.
+pub fn check_expiry(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let check_node = |node: &NodeDiagnostics| {
+        let finding = late_expiry_finding(&node.report()?.response.metrics)?;
+        Some(finding.at_node(&node.topology_entry.region, node.topology_entry.id))
+    };
+    facts.nodes.iter().filter_map(check_node).collect()
+}
+
+/// Returns a warning that names the larger cause of a node's expiry delay, if the delay exceeds the threshold.
+fn late_expiry_finding(metrics: &str) -> Option<Finding> {
+    let (_, ahead_seconds) = gauge_values(metrics, "meridian_retention_events_ahead_seconds").next()?;
+    let (_, lag_seconds) = gauge_values(metrics, "meridian_retention_clock_lag_seconds").next()?;
+    let delay = Duration::from_secs(ahead_seconds.saturating_add(lag_seconds));
+    if delay <= EXPIRY_DELAY_WARNING_THRESHOLD {
+        return None;
+    }
+    let (cause, advice) = if ahead_seconds > lag_seconds {
+        (
+            "their receive times are ahead of the node's clock",
+            "Correct any wrong clock. To delete the events on time, run `meridian stream trim` with a cursor",
+        )
+    } else {
+        (
+            "retention is behind the node's clock",
+            "Correct the clock if it is wrong. After a clock jump or a long downtime, retention catches up \
+             within a day",
+        )
+    };
+    let message = format!("events expire {} late, because {cause}", human::format_approx_duration(delay));
+    let finding = Finding::new(Check::Data, Verdict::Warning, message);
+    Some(finding.with_advice(advice, "docs/operate/runbook.md#meridianexpirydelayed"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -163,5 +199,25 @@ mod tests {
         };
         assert_eq!([0, 3660, 3661].map(delay_at), [None, None, Some(Duration::from_secs(3601))]);
         assert_eq!(erasure_delay(""), None, "an older node has no such gauges");
+    }
+
+    #[test]
+    fn expiry_delay_of_over_an_hour_is_reported_with_its_larger_cause() {
+        let message_at = |(ahead, lag): (u64, u64)| {
+            let metrics = format!(
+                "meridian_retention_events_ahead_seconds {ahead}\nmeridian_retention_clock_lag_seconds {lag}\n"
+            );
+            late_expiry_finding(&metrics).map(|finding| finding.description)
+        };
+        assert_eq!([(0, 10), (600, 10), (3590, 10)].map(message_at), [None, None, None]);
+        assert_eq!(
+            message_at((3591, 10)).unwrap(),
+            "events expire 60 min late, because their receive times are ahead of the node's clock"
+        );
+        assert_eq!(
+            message_at((0, 3 * 86_400)).unwrap(),
+            "events expire 3 d late, because retention is behind the node's clock"
+        );
+        assert_eq!(late_expiry_finding(""), None, "an older node has no such gauges");
     }
 }

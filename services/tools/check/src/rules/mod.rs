@@ -36,6 +36,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         tenants::check_survival,
         disks::check_data_integrity,
         disks::check_erasure,
+        disks::check_expiry,
         compaction::check_compaction,
         tiering::check_tiering,
         zones::check_zone_survival,

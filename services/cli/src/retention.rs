@@ -359,6 +359,9 @@ pub async fn trim_stream(args: TrimStreamArgs) -> CommandOutcome {
     eprintln!("trimming stream {} will delete {losses} ({cutoff_text})", args.stream);
     args.change.run(&admin, Confirm::Always("This cannot be undone. Continue?".to_owned()), trim).await?;
     eprintln!("trimmed stream {}", args.stream);
+    eprintln!(
+        "any backups keep these events until you run `meridian backup create --full` and `meridian backup prune`"
+    );
     Ok(CommandExitCode::Ok)
 }
 

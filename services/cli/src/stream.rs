@@ -272,6 +272,9 @@ async fn delete_stream(args: DeleteStreamArgs) -> CommandOutcome {
         return Ok(CommandExitCode::Ok);
     };
     eprintln!("deleted stream {}", args.stream);
+    eprintln!(
+        "any backups keep its events until you run `meridian backup create` and `meridian backup prune`"
+    );
     let consequence = "until a node has applied the deletion, it still accepts events for the deleted stream. To find such \
      events, run `meridian stream list --deleted`";
     warn_about_unconfirmed_nodes(&delete_response.unheard, consequence, &args.connection, &admin).await;

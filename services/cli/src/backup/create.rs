@@ -2,14 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use meridian_backup::{BackupLocation, BackupSummary, StreamEventCount};
+use meridian_backup::{BackupLocation, BackupSummary, DeletedData, DeletionCause, StreamEventCount};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
-    BackupLocationAndFormatArgs, RegionConnectionArgs, backup_error_to_failure, format_schema_count_suffix,
-    format_stream_event_counts, print_backup_omissions, progress_printer, stream_event_counts_json,
+    BackupLocationAndFormatArgs, MAX_LISTED_ITEMS, RegionConnectionArgs, backup_error_to_failure,
+    format_schema_count_suffix, format_stream_event_counts, print_backup_omissions, progress_printer,
+    stream_event_counts_json,
 };
 
 /// `backup create`.
@@ -61,11 +62,20 @@ pub async fn run(args: Args) -> CommandOutcome {
         &summary.events_older_than_backup_by_region,
         &summary.unreachable_regions,
     );
+    print_deleted_data(&args.destination.location_args.place, backup_number, &summary.deleted_data);
+    if let Some(error) = &summary.deleted_data_error {
+        eprintln!(
+            "meridian: cannot check whether the backups contain deleted events; the next backup checks again: {error}"
+        );
+    }
     if args.destination.json {
+        let deleted_data =
+            summary.deleted_data_error.is_none().then(|| deleted_data_json(&summary.deleted_data));
         output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "schemas": summary.schema_count, "unseen": inaccessible_stream_count, "events": event_count,
             "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": stream_event_counts_json(&summary.deleted_streams),
             "inconsistent": summary.inconsistencies, "failed_cuts": summary.tenants_with_failed_cuts,
+            "deleted_data": deleted_data,
             "lost": summary.streams_with_lost_events, "stale": summary.stale_items.iter().map(|item| item.name).collect::<Vec<_>>(),
             "kept_elsewhere": summary.events_older_than_backup_by_region.iter().map(|(region, entries)| (region, stream_event_counts_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
@@ -124,6 +134,43 @@ pub async fn run(args: Args) -> CommandOutcome {
     } else {
         CommandExitCode::Ok
     })
+}
+
+/// Names the streams whose deleted events are still in the backups at `place`, and the commands that remove them.
+fn print_deleted_data(place: &str, latest_backup_number: u64, deleted_data: &[DeletedData]) {
+    if deleted_data.is_empty() {
+        return;
+    }
+    for DeletedData { stream, cause, backup_number } in deleted_data.iter().take(MAX_LISTED_ITEMS) {
+        let events = match cause {
+            DeletionCause::Trim => "trimmed events of",
+            DeletionCause::StreamDeletion => "events of the deleted stream",
+        };
+        eprintln!("meridian: backup {backup_number} still contains {events} {stream}");
+    }
+    if deleted_data.len() > MAX_LISTED_ITEMS {
+        eprintln!("meridian: and {} more (--json lists all)", deleted_data.len() - MAX_LISTED_ITEMS);
+    }
+    let full_backup_step = if deleted_data.iter().any(|data| data.backup_number == latest_backup_number) {
+        format!("`meridian backup create {place} --full`, then ")
+    } else {
+        String::new()
+    };
+    eprintln!(
+        "meridian: a restore can bring these events back. To erase them, run {full_backup_step}`meridian backup prune \
+         {place} --keep-last 1`, which removes all earlier backups"
+    );
+}
+
+fn deleted_data_json(deleted_data: &[DeletedData]) -> Vec<Value> {
+    let to_json = |data: &DeletedData| {
+        let cause = match data.cause {
+            DeletionCause::Trim => "trim",
+            DeletionCause::StreamDeletion => "stream_deletion",
+        };
+        json!({ "stream": data.stream, "cause": cause, "backup": data.backup_number })
+    };
+    deleted_data.iter().map(to_json).collect()
 }
 
 /// Warns about data that the user may expect in this backup but that it lacks.

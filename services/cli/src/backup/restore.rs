@@ -90,6 +90,12 @@ pub async fn run(args: Args) -> CommandOutcome {
     .map_err(backup_error_to_failure)?;
     print_backup_omissions(&plan.gap_messages);
     super::print_inconsistencies(&plan.inconsistencies);
+    for stream in list_trimmed_streams(&plan) {
+        eprintln!(
+            "warning: the backup of {stream} contains events that a trim had deleted, and a restore brings them back. \
+             To delete them again, run `meridian stream trim` after the restore"
+        );
+    }
     for warning in &plan.billing_warnings {
         eprintln!("warning: {}", human::escape_control_chars(warning));
     }
@@ -165,7 +171,7 @@ pub async fn run(args: Args) -> CommandOutcome {
             "not_redrivable": summary.groups.orphaned_dead_letters_by_queue, "invoiced_through": summary.last_invoiced_months,
             "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
             "offsets_not_kept": findings_json(&renumbered_streams), "retention_commands": retention_commands,
-            "missing_jobs": summary.groups.missing_jobs_by_queue,
+            "missing_jobs": summary.groups.missing_jobs_by_queue, "trimmed": list_trimmed_streams(&plan),
         }))?;
     } else {
         output::print_line(format_args!(
@@ -274,6 +280,13 @@ fn list_renumbered_streams(plan: &RestorePlan) -> Vec<StreamProblem> {
         Some(StreamProblem { stream: format!("{}/{}", stream.tenant, stream.name), message })
     });
     streams.collect()
+}
+
+/// Lists the streams in which the restore brings back trimmed events.
+fn list_trimmed_streams(plan: &RestorePlan) -> Vec<String> {
+    let streams =
+        plan.streams.iter().filter(|stream| stream.has_trimmed_events && stream.state.needs_events());
+    streams.map(|stream| format!("{}/{}", stream.tenant, stream.name)).collect()
 }
 
 fn findings_json(findings: &[StreamProblem]) -> Vec<Value> {
@@ -411,7 +424,7 @@ fn print_restore_plan(plan: &RestorePlan, as_json: bool) -> CommandOutcome {
             "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": is_possible, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
             "lacking": plan.gap_messages, "inconsistent": plan.inconsistencies, "schemas": plan.schemas.version_count(), "schema_conflicts": plan.schemas.conflicts,
-            "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes,
+            "schema_risks": plan.schemas.decoding_risks, "notes": plan.cluster_notes, "trimmed": list_trimmed_streams(plan),
             "offsets_not_kept": findings_json(&list_renumbered_streams(plan)), "refused": rejection_messages,
         }))?;
     } else {

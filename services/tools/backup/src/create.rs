@@ -18,6 +18,7 @@ use crate::billing::BillingConfig;
 use crate::cluster_settings::{ClusterSettings, read_links, read_replication_factors};
 use crate::compaction::{Horizon, HorizonHolds, is_compacting, was_compacted};
 use crate::consistency::inconsistency_messages;
+use crate::deleted_data::{DeletedData, find_deleted_data, mark_trimmed_streams};
 use crate::divergence::has_diverged;
 use crate::expiry::has_lost_events;
 use crate::extents::LaneRanges;
@@ -36,7 +37,7 @@ use crate::{
 };
 
 /// The number of streams that are queried concurrently.
-const MAX_CONCURRENT_STREAM_QUERIES: usize = 16;
+pub(crate) const MAX_CONCURRENT_STREAM_QUERIES: usize = 16;
 const MAX_CONCURRENT_CUTS: usize = 32;
 /// Longer than a node waits for unreachable regions before it returns a cut without them.
 const MIN_CUT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -87,6 +88,10 @@ pub struct BackupSummary {
     pub stale_items: Vec<StaleItem>,
     /// The streams in the previous backup that have since been deleted from the cluster.
     pub deleted_streams: Vec<StreamEventCount>,
+    /// The trimmed and deleted streams whose deleted events are in this backup or an earlier one.
+    pub deleted_data: Vec<DeletedData>,
+    /// Why `deleted_data` is unknown, if it is.
+    pub deleted_data_error: Option<String>,
     /// For each other region, the number of events that the region still retains but that are too old to be in this
     /// backup.
     pub events_older_than_backup_by_region: BTreeMap<String, Vec<StreamEventCount>>,
@@ -451,6 +456,10 @@ pub async fn create_backup(
             }
         }
     }
+    // A failure of this check is reported, but must not prevent the backup.
+    let trims = Box::pin(mark_trimmed_streams(client, &mut streams, idle_timeout))
+        .await
+        .map_err(|error| error.to_string());
     streams.extend(unread_entries);
 
     summary.inaccessible_stream_count =
@@ -543,6 +552,16 @@ pub async fn create_backup(
     summary.omissions =
         manifest.permission_omissions().chain(omission_messages).chain(manifest.rewind_messages()).collect();
     summary.deleted_streams = deleted_streams;
+    match trims {
+        Ok(trims) => {
+            let search = find_deleted_data(&archive, &stored_packs, &manifest, &trims, client, idle_timeout);
+            match Box::pin(search).await {
+                Ok(deleted_data) => summary.deleted_data = deleted_data,
+                Err(error) => summary.deleted_data_error = Some(error.to_string()),
+            }
+        }
+        Err(message) => summary.deleted_data_error = Some(message),
+    }
     summary.inconsistencies = inconsistency_messages(&manifest.streams);
     if !trimmed_streams.is_empty() {
         for region in OtherRegion::list_from_topology(&topology) {

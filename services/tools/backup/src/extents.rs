@@ -99,7 +99,7 @@ impl LaneStarts {
     }
 }
 
-fn lane_start_offset(entry: &LaneEntry, gaps: &[LaneGap]) -> Offset {
+pub(crate) fn lane_start_offset(entry: &LaneEntry, gaps: &[LaneGap]) -> Offset {
     entry.first_offset.unwrap_or_else(|| infer_lane_start(entry.lane, entry.end_position, gaps))
 }
 

@@ -291,6 +291,9 @@ pub(crate) struct StreamEntry {
     /// Whether the copy was checked against log compaction. Releases before 0.4.0 drop this field when they continue it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_horizon_checked: bool,
+    /// Whether the packs have events that a trim had deleted from the cluster by the time of the backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_trimmed_events: bool,
 }
 
 fn is_zero(count: &u64) -> bool {

@@ -21,7 +21,10 @@ pub(crate) fn carry_forward_stream(
 }
 
 /// Returns whether stream `id` was deleted. `lookup` is the result of looking up that stream's name in the cluster.
-fn is_stream_deleted(id: StreamId, lookup: Result<v1::Stream, BackupError>) -> Result<bool, BackupError> {
+pub(crate) fn is_stream_deleted(
+    id: StreamId,
+    lookup: Result<v1::Stream, BackupError>,
+) -> Result<bool, BackupError> {
     match lookup {
         // Ids increase, so a higher id means that a newer stream has taken the name.
         Ok(stream) => Ok(stream.id > id.0),

@@ -129,6 +129,8 @@ pub struct StreamRestorePlan {
     pub name: String,
     /// The number of events in the backup.
     pub event_count: u64,
+    /// Whether some of those events had been trimmed in the cluster by the time of the backup.
+    pub has_trimmed_events: bool,
     /// The stream's settings in the backup. The stream is created without the retention settings.
     pub settings: v1::StreamSettings,
     /// The stream's current state in the cluster.
@@ -206,7 +208,7 @@ pub enum StreamRestoreState {
 }
 
 impl StreamRestoreState {
-    fn needs_events(&self) -> bool {
+    pub fn needs_events(&self) -> bool {
         matches!(self, Self::Missing | Self::Empty | Self::PartlyRestored(_))
     }
 
@@ -460,6 +462,7 @@ pub async fn plan_restore(
             tenant,
             name: name.clone(),
             event_count,
+            has_trimmed_events: stream_entry.has_trimmed_events,
             settings,
             state,
             existing_settings,

@@ -63,4 +63,5 @@ fn environment_can_require_yes_from_scripts() {
     assert_eq!((exit_code(&refusal), server.bus.snapshot("t").is_ok()), (2, true));
     let deletion = run(&["stream", "delete", "t", "--yes"]);
     assert_eq!((exit_code(&deletion), server.bus.snapshot("t").is_ok()), (0, false));
+    assert!(stderr(&deletion).contains("any backups keep its events"), "{}", stderr(&deletion));
 }

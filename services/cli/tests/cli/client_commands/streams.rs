@@ -96,7 +96,7 @@ fn previews_retention_and_trim_deletions() {
         Cursor::from_bytes(&last_trim.before).unwrap().lanes().next().map(|(_, next)| next.0)
     };
     assert_eq!(last_trim_offset(), None);
-    assert!(output_of(&trim_args).contains("trimmed stream s"));
+    assert!(output_of(&trim_args).contains("trimmed stream s\nany backups keep these events"));
     assert_eq!(last_trim_offset(), Some(3));
     let explain_json = stdout_json(&run_against(&server, &["stream", "explain", "s", "--json"]));
     let lane = &explain_json[0]["lanes"][0];

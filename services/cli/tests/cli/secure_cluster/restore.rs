@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::backup::{list_packs, parse_json};
@@ -432,6 +432,60 @@ fn trim_is_no_loss_and_dead_letters_outlive_their_events() {
         run("consume again.mails.dead --limit 6").lines().filter(|line| line.contains("reject")).count(),
         6
     );
+}
+
+#[test]
+fn deleted_events_are_reported_until_no_backup_contains_them() {
+    let (user, _dev) = start_dev_cluster();
+    let run = |line: &str| user.run_ok(&format!("{line} {US_TARGET_ARGS}"));
+    // Returns the JSON output and the notices of a command that must succeed.
+    let report = |line: &str| {
+        let output = user.run(&format!("{line} --json {US_TARGET_ARGS}"));
+        let notices = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success(), "{line}: {notices}");
+        (parse_json(std::str::from_utf8(&output.stdout).unwrap()), notices)
+    };
+    let create = |flags: &str, expected: Option<(&str, u64)>| {
+        let (summary, notices) = report(&format!("backup create backups{flags}"));
+        let expected: Vec<Value> = expected
+            .into_iter()
+            .map(|(cause, backup)| json!({ "stream": "default/orders", "cause": cause, "backup": backup }))
+            .collect();
+        assert_eq!(notices.contains("backup prune backups --keep-last 1"), !expected.is_empty(), "{notices}");
+        assert_eq!(summary["deleted_data"], Value::Array(expected), "{notices}");
+        notices
+    };
+    let prune = || user.run_ok("backup prune backups --keep-last 1 --yes");
+    run("stream create orders --partitions 1");
+    publish_keys(&user, 0..2, "\"erased\"", US_TARGET_ARGS);
+    create("", None);
+    let packs_with_trimmed_events = list_packs(&user.0.path().join("backups"));
+    run("stream trim orders --before now --yes");
+    wait_until("the events are deleted", || run("consume orders --until-latest").is_empty());
+    publish_keys(&user, 2..3, "\"kept\"", US_TARGET_ARGS);
+
+    let notices = create("", Some(("trim", 2)));
+    assert!(notices.contains("backup 2 still contains trimmed events of default/orders"), "{notices}");
+    // Pruning alone does not help, because incremental backups share their packs.
+    prune();
+    assert!(create("", Some(("trim", 3))).contains("backup create backups --full"));
+    let preview_restore = || report("backup restore backups --stream orders --as again --dry-run");
+    let (plan, notices) = preview_restore();
+    assert_eq!(plan["trimmed"], json!(["default/again"]));
+    assert!(notices.contains("events that a trim had deleted"), "{notices}");
+
+    assert!(!create(" --full", Some(("trim", 3))).contains("backup create backups --full"));
+    assert_eq!(preview_restore().0["trimmed"], json!([]));
+    create("", Some(("trim", 3)));
+    prune();
+    create("", None);
+    assert!(packs_with_trimmed_events.iter().all(|pack| !pack.exists()));
+
+    run("stream delete orders --yes");
+    create("", Some(("stream_deletion", 6)));
+    create("", Some(("stream_deletion", 6)));
+    prune();
+    create("", None);
 }
 
 #[test]

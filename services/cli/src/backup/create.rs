@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use meridian_access::shell_word;
 use meridian_backup::{BackupLocation, BackupSummary, DeletedData, DeletionCause, StreamEventCount};
 use meridian_terminal::exit::{CommandExitCode, CommandOutcome};
 use meridian_terminal::{human, output};
@@ -151,6 +152,7 @@ fn print_deleted_data(place: &str, latest_backup_number: u64, deleted_data: &[De
     if deleted_data.len() > MAX_LISTED_ITEMS {
         eprintln!("meridian: and {} more (--json lists all)", deleted_data.len() - MAX_LISTED_ITEMS);
     }
+    let place = shell_word(place);
     let full_backup_step = if deleted_data.iter().any(|data| data.backup_number == latest_backup_number) {
         format!("`meridian backup create {place} --full`, then ")
     } else {

@@ -26,6 +26,8 @@ use meridian_wire::v1::stalled_transaction::State;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::client_library::ClientLibrary;
+
 /// How long a gap notice stays valid if its client does not resume.
 const GAP_NOTICE_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of gap notices that a node remembers. If a client's notice is dropped, the client restarts from the
@@ -75,12 +77,6 @@ struct ConnectionNotices {
     gap_notices: Option<Mutex<GapNoticeMap>>,
 }
 
-/// Returns whether the library with this name in its ApiVersions request fetches and looks up offsets on one connection.
-pub(crate) fn uses_one_connection(software_name: &str) -> bool {
-    matches!(software_name, "apache-kafka-java" | "librdkafka")
-        || software_name.starts_with("confluent-kafka-")
-}
-
 /// A handle through which one client uses the node's gap notices. A notice records that the client was told of a gap in
 /// a lane, and the offset at which the lane resumes.
 #[derive(Clone, Default)]
@@ -92,9 +88,10 @@ pub(crate) struct GapNotices {
 }
 
 impl GapNotices {
-    /// Returns a handle for a new connection. See [`uses_one_connection`].
-    pub fn for_connection(&self, uses_one_connection: bool) -> Self {
-        let connection = ConnectionNotices { gap_notices: uses_one_connection.then(Mutex::default) };
+    /// Returns a handle for a new connection.
+    pub fn for_connection(&self, library: ClientLibrary) -> Self {
+        let connection =
+            ConnectionNotices { gap_notices: library.uses_one_connection().then(Mutex::default) };
         Self { connection: Arc::new(connection), ..self.clone() }
     }
 
@@ -231,7 +228,7 @@ mod tests {
     const LANE: Lane = Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN };
 
     fn connect(node: &GapNotices, software_name: &str, id: &'static str) -> GapNotices {
-        node.for_connection(uses_one_connection(software_name))
+        node.for_connection(ClientLibrary::from_software_name(software_name))
             .for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id))
     }
 

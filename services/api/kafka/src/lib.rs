@@ -4,6 +4,7 @@
 //! topic sets a codec. This crate does not know where events are stored and leaves all authorization to the backend.
 
 mod backend;
+mod client_library;
 mod coordinator;
 mod dispatch;
 mod error_codes;

@@ -10,6 +10,7 @@ import os
 import random
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -19,11 +20,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 
 from faults import FAULTS, DrillCluster
 from programs import Programs, java_command
-from regions import REGIONS, TIMEOUT_SECONDS, Record, create_topic, read, read_everywhere, reader, wait_until
+from regions import (
+    REGIONS,
+    TIMEOUT_SECONDS,
+    Record,
+    committed_total,
+    create_topic,
+    read,
+    read_everywhere,
+    reader,
+    wait_until,
+)
+from teller import SETTINGS, retry
 from test_failover_applications import USERS, CountClicks
 
 PARTITIONS = 2
@@ -219,6 +231,38 @@ def test_applications_run_through_region_faults(drill: DrillCluster, java: Progr
     workload.check_jobs()
     committed, aborted, jobs = (len(workload.reported(action)) for action in ("committed", "aborted", "published"))
     print(f"exact in every region: {committed} committed transfers ({aborted} aborted) and {jobs} jobs")
+
+
+def test_librdkafka_commits_offsets_after_losing_its_group_coordinator(drill: DrillCluster) -> None:
+    create_topic("results", 1)
+    producer = Producer({"bootstrap.servers": drill.bootstrap_servers("us"), "transactional.id": "copier", **SETTINGS})
+    with closing(Consumer({"bootstrap.servers": drill.nodes["eu"].kafka, "group.id": "copiers"})) as consumer:
+        group = consumer.consumer_group_metadata()
+    retry(producer.init_transactions)
+
+    def commit(offset: int) -> None:
+        producer.begin_transaction()
+        producer.produce("results", b"", str(offset).encode())
+        producer.flush()
+        # Let the connections settle, because any change to them would wake the producer by chance.
+        time.sleep(2)
+        retry(lambda: producer.send_offsets_to_transaction([TopicPartition("results", 0, offset)], group))
+        # The node also disconnects a producer that is slow to commit.
+        time.sleep(4)
+        retry(producer.commit_transaction)
+
+    commit(1)
+    drill.open_fallbacks()
+    with drill.fault("kill", "us"):
+        drill.wait_for_home(without="us")
+        # A stuck call ignores its timeout.
+        transaction = threading.Thread(target=commit, args=(2,), daemon=True)
+        transaction.start()
+        transaction.join(TIMEOUT_SECONDS)
+        assert not transaction.is_alive(), "the producer is stuck"
+        assert committed_total("eu", "results", "copiers", 1) == 2
+    drill.wait_for_home()
+    assert [record.key for record in read_everywhere("results", 2)] == ["1", "2"]
 
 
 def test_flink_commits_its_precommitted_transaction_in_the_new_home(drill: DrillCluster, java: Programs) -> None:

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kafka_protocol::protocol::StrBytes;
@@ -14,8 +13,9 @@ use tokio::sync::Semaphore;
 use super::ListenerSettings;
 use super::error::RateLimitedErrorLog;
 use crate::backend::{Backend, Caller as _, Credentials, Peer};
+use crate::client_library::ClientLibrary;
 use crate::coordinator::GroupRegistry;
-use crate::gap_notices::{GapNotices, uses_one_connection};
+use crate::gap_notices::GapNotices;
 use crate::session::Session;
 
 /// State shared by all connections of a listener.
@@ -50,18 +50,22 @@ pub(super) struct ConnectionAuth<B: Backend> {
     peer: Peer,
     /// `None` until the client has authenticated.
     session: Mutex<Option<Session<B::Caller>>>,
-    uses_one_connection: AtomicBool,
+    library: Mutex<ClientLibrary>,
 }
 
 impl<B: Backend> ConnectionAuth<B> {
     /// Creates the state of an unauthenticated connection.
     pub fn new(listener: Arc<Listener<B>>, peer: Peer) -> Self {
-        Self { listener, peer, session: Mutex::default(), uses_one_connection: AtomicBool::new(false) }
+        Self { listener, peer, session: Mutex::default(), library: Mutex::default() }
     }
 
     /// Records the client's library, which it names before its session begins.
     pub fn set_software_name(&self, name: &str) {
-        self.uses_one_connection.store(uses_one_connection(name), Ordering::Relaxed);
+        *self.library.lock() = ClientLibrary::from_software_name(name);
+    }
+
+    pub fn library(&self) -> ClientLibrary {
+        *self.library.lock()
     }
 
     pub fn listener(&self) -> &Listener<B> {
@@ -135,8 +139,7 @@ impl<B: Backend> ConnectionAuth<B> {
     }
 
     fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {
-        let gap_notices =
-            self.listener.gap_notices.for_connection(self.uses_one_connection.load(Ordering::Relaxed));
+        let gap_notices = self.listener.gap_notices.for_connection(self.library());
         Session::new(caller, self.peer.address.ip(), self.listener.groups.clone())
             .with_gap_notices(gap_notices)
     }

@@ -14,6 +14,7 @@ use super::auth::ConnectionAuth;
 use super::error::ConnectionError;
 use super::foreign_protocol::ForeignProtocol;
 use crate::backend::{Backend, Caller as _, QuotaDirection};
+use crate::client_library::ClientLibrary;
 use crate::produce_request::DEDICATED_BUFFER_THRESHOLD_BYTES;
 
 /// Kafka's default request size limit.
@@ -24,6 +25,10 @@ const MAX_NON_PRODUCE_REQUEST_BYTES: usize = 4 * 1024 * 1024;
 const MAX_UNAUTHENTICATED_REQUEST_BYTES: usize = 64 * 1024;
 /// A new connection that sends nothing for this long is closed, to free its slot.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The idle timeout after librdkafka has sent AddOffsetsToTxn. If its group's coordinator has left the broker list, it does
+/// not send the offsets until one of its connections opens or closes (librdkafka issue 5511). A producer that is merely slow
+/// to commit reconnects.
+const IDLE_TIMEOUT_AFTER_ADD_OFFSETS: Duration = Duration::from_secs(3);
 /// Time allowed for the rest of a request to arrive once it has started, before `READ_TIMEOUT_PER_MIB` is added.
 const BASE_READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Added to `BASE_READ_TIMEOUT` for each MiB of the request.
@@ -63,12 +68,13 @@ pub(super) struct FrameReader<'a, B: Backend, R> {
     reader: R,
     /// Bytes received but not yet returned as a frame.
     buffer: BytesMut,
-    has_received_data: bool,
+    /// How long to wait for the next request.
+    idle_timeout: Duration,
 }
 
 impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
     pub fn new(reader: R, auth: &'a ConnectionAuth<B>) -> Self {
-        Self { auth, reader, buffer: BytesMut::new(), has_received_data: false }
+        Self { auth, reader, buffer: BytesMut::new(), idle_timeout: FIRST_BYTE_TIMEOUT }
     }
 
     /// Returns the next frame, or `None` if the client has closed the connection.
@@ -80,16 +86,15 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         if self.buffer.is_empty() {
             // Release the buffer, so that an idle connection holds a small one.
             self.buffer = BytesMut::new();
-            let time_limit =
-                if self.has_received_data { listener.settings.idle_timeout } else { FIRST_BYTE_TIMEOUT };
+            let time_limit = self.idle_timeout;
             if !timeout(time_limit, self.fill_buffer(1))
                 .await
                 .map_err(|_| ConnectionError::IdleTimeout(time_limit))??
             {
                 return Ok(None);
             }
-            self.has_received_data = true;
         }
+        self.idle_timeout = listener.settings.idle_timeout;
         self.fill_with_timeout(LENGTH_PREFIX_BYTES, BASE_READ_TIMEOUT).await?;
         let length_prefix = [self.buffer[0], self.buffer[1], self.buffer[2], self.buffer[3]];
         if let Some(foreign) = ForeignProtocol::detect(length_prefix) {
@@ -100,10 +105,11 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         if request_len >= KAFKA_API_KEY_FIELD_BYTES {
             self.fill_with_timeout(LENGTH_PREFIX_BYTES + KAFKA_API_KEY_FIELD_BYTES, BASE_READ_TIMEOUT)
                 .await?;
-            traffic_direction = quota_direction(i16::from_be_bytes([
-                self.buffer[LENGTH_PREFIX_BYTES],
-                self.buffer[LENGTH_PREFIX_BYTES + 1],
-            ]));
+            let api_key = (&self.buffer[LENGTH_PREFIX_BYTES..]).get_i16();
+            traffic_direction = quota_direction(api_key);
+            if api_key == ApiKey::AddOffsetsToTxn as i16 && self.auth.library() == ClientLibrary::Librdkafka {
+                self.idle_timeout = self.idle_timeout.min(IDLE_TIMEOUT_AFTER_ADD_OFFSETS);
+            }
         }
         if request_len > MAX_UNAUTHENTICATED_REQUEST_BYTES {
             let api_limit_bytes = if traffic_direction == Some(QuotaDirection::Produce) {

@@ -9,8 +9,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    ApiKey, ApiVersionsRequest, ApiVersionsResponse, FetchRequest, MetadataRequest, ProduceRequest,
-    RequestHeader, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
+    AddOffsetsToTxnRequest, ApiKey, ApiVersionsRequest, ApiVersionsResponse, FetchRequest, MetadataRequest,
+    ProduceRequest, RequestHeader, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
     SaslHandshakeResponse, TopicName,
 };
 use kafka_protocol::protocol::{Decodable, Encodable, StrBytes};
@@ -340,4 +340,27 @@ async fn closes_idle_connection_but_not_long_poll() {
     client.send(ApiKey::Fetch, 4, 1, &fetch_request(max_wait.as_millis() as i32)).await;
     assert_eq!(client.receive().await.unwrap().0, 1);
     assert!(client.receive().await.is_none(), "the client sent no further request");
+}
+
+#[tokio::test(start_paused = true)]
+async fn closes_connection_early_only_if_librdkafka_is_silent_after_adding_offsets() {
+    let seconds_until_closed = async |software_name: &'static str, sends_next_request: bool| {
+        let mut client = TestClient::connect(&FakeBackend::default());
+        let versions =
+            ApiVersionsRequest::default().with_client_software_name(StrBytes::from_static_str(software_name));
+        client.call::<ApiVersionsResponse>(ApiKey::ApiVersions, 3, &versions).await;
+        client.send(ApiKey::AddOffsetsToTxn, 0, 1, &AddOffsetsToTxnRequest::default()).await;
+        assert_eq!(client.receive().await.unwrap().0, 1);
+        if sends_next_request {
+            assert!(client.is_authenticated().await);
+        }
+        let silent_since = tokio::time::Instant::now();
+        assert!(client.receive().await.is_none());
+        silent_since.elapsed().as_secs()
+    };
+    for name in ["librdkafka", "confluent-kafka-python"] {
+        assert_eq!(seconds_until_closed(name, false).await, 3, "{name}");
+        assert_eq!(seconds_until_closed(name, true).await, SETTINGS.idle_timeout.as_secs(), "{name}");
+    }
+    assert_eq!(seconds_until_closed("apache-kafka-java", false).await, SETTINGS.idle_timeout.as_secs());
 }

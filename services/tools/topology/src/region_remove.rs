@@ -139,6 +139,11 @@ async fn force_remove_region(
         }
         if !args.change.json {
             print_removal_losses(name, &preview, estimate)?;
+            // The notes are optional, so a failed listing must not prevent the removal.
+            let tenants = Box::pin(client.admin().list_tenants()).await.unwrap_or_default();
+            for note in tenants.iter().filter_map(|tenant| survival_note(name, &preview, tenant)) {
+                output::print_line(note)?;
+            }
         }
         let warn =
             |row: &v1::Consequence| eprintln!("warning: {}", human::escape_control_chars(&row.message));
@@ -277,6 +282,30 @@ fn print_removal_losses(
     Ok(())
 }
 
+/// Returns a note that the listed lanes of a tenant's covered streams lose no acknowledged event, if that is certain.
+///
+/// The tenant's home has every acknowledged event, so it must be another region, and reachable. A range of older events
+/// is lost in spite of the setting, and an omitted lane may be such a range.
+fn survival_note(region: &str, losses: &v1::RemovalLosses, tenant: &v1::Tenant) -> Option<String> {
+    let status = tenant.survival_status.as_ref()?;
+    let lanes = || losses.lanes.iter().filter(|lane| lane.tenant == tenant.name);
+    let excluded = &tenant.survival.as_ref()?.excluded_streams;
+    let has_safe_home = status.in_sync
+        && status.home != region
+        && status.moving_to.is_empty()
+        && losses.unreachable_other_nodes.is_empty();
+    let may_lose_history = losses.omitted_lanes > 0 || lanes().any(|lane| lane.end_offset.is_some());
+    let lists_covered_stream = lanes().any(|lane| !excluded.contains(&lane.stream));
+    (has_safe_home && lists_covered_stream && !may_lose_history).then(|| {
+        format!(
+            "Tenant {} is in sync and has its home in {}. Its streams that --survive region covers (see `meridian \
+             stream show`) lose no event that was acknowledged since the setting last took effect, even if they \
+             are listed above.",
+            tenant.name, status.home
+        )
+    })
+}
+
 fn print_region_removed(name: &str, removal: &v1::RegionRemoval) {
     if removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Witness) {
         eprintln!("removed witness {name}; its node can be deleted");
@@ -325,4 +354,47 @@ fn print_removal_json(
         "forced": removal.forced,
         "losses": losses,
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn survival_note_appears_only_if_no_acknowledged_event_can_be_lost() {
+        let lane = v1::LaneLoss { tenant: "shop".into(), stream: "payments".into(), ..Default::default() };
+        let losses =
+            v1::RemovalLosses { lanes: vec![lane], unreachable_nodes: vec![1], ..Default::default() };
+        let status = v1::SurvivalStatus { home: "eu".into(), in_sync: true, ..Default::default() };
+        let tenant = v1::Tenant {
+            name: "shop".into(),
+            survival: Some(v1::Survival { excluded_streams: vec!["logs".into()], ..Default::default() }),
+            survival_status: Some(status.clone()),
+            ..Default::default()
+        };
+        let note = survival_note("us", &losses, &tenant).unwrap();
+        assert!(note.starts_with("Tenant shop is in sync and has its home in eu."), "{note}");
+
+        for survival_status in [
+            None,
+            Some(v1::SurvivalStatus { home: "us".into(), ..status.clone() }),
+            Some(v1::SurvivalStatus { moving_to: "us".into(), ..status.clone() }),
+            Some(v1::SurvivalStatus { in_sync: false, ..status }),
+        ] {
+            let tenant = v1::Tenant { survival_status, ..tenant.clone() };
+            assert_eq!(survival_note("us", &losses, &tenant), None, "{tenant:?}");
+        }
+        let changes: [fn(&mut v1::RemovalLosses); 5] = [
+            |losses| losses.unreachable_other_nodes.push(2),
+            |losses| losses.omitted_lanes = 1,
+            |losses| losses.lanes[0].end_offset = Some(8),
+            |losses| losses.lanes[0].stream = "logs".into(),
+            |losses| losses.lanes[0].tenant = "other".into(),
+        ];
+        for change in changes {
+            let mut losses = losses.clone();
+            change(&mut losses);
+            assert_eq!(survival_note("us", &losses, &tenant), None, "{losses:?}");
+        }
+    }
 }

@@ -170,6 +170,9 @@ impl StreamHomeRow {
             format!("home:        {} (term {}{activity})", self.region, self.term),
             format!("failover:    {}", if self.automatic_failover { "automatic" } else { "manual" }),
         ];
+        if self.follows_tenant {
+            lines.push("covered by:  the tenant's --survive region".to_owned());
+        }
         if self.has_global_order {
             lines.insert(0, "order:       global".to_owned());
         }
@@ -267,6 +270,7 @@ mod tests {
     #[test]
     fn covered_stream_follows_its_tenant() {
         let row = StreamHomeRow { follows_tenant: true, ..row("") };
+        assert_eq!(row.to_text_lines()[2], "covered by:  the tenant's --survive region");
         assert_eq!(row.settings_mismatch_warning("s", &home_in("eu", false)), None);
         let warning = row.settings_mismatch_warning("s", &home_in("us", false)).unwrap();
         assert!(warning.contains("follows its tenant") && !warning.contains("stream move"), "{warning}");

@@ -9,6 +9,9 @@ use super::finding::{Check, Finding, Verdict};
 
 /// Width of the verdict column, which fits the longest label.
 const VERDICT_COLUMN_WIDTH: usize = 9;
+/// Follows the finding of a development cluster, which replaces the production readiness checks.
+const SKIPPED_CHECKS_NOTE: &str =
+    "The production readiness checks were skipped. To run them, add --skip development";
 
 /// Formats the findings as text. With `show_passed`, each passed finding gets its own line too.
 pub fn render_findings(findings: &[Finding], names: &NodeNames, show_passed: bool) -> String {
@@ -25,6 +28,9 @@ pub fn render_findings(findings: &[Finding], names: &NodeNames, show_passed: boo
         {
             let manual_link = manual_link.map(|manual_link| format!(" ({manual_link})")).unwrap_or_default();
             page += &format!("{:VERDICT_COLUMN_WIDTH$}{advice}{manual_link}\n", "");
+        }
+        if group.iter().any(|finding| finding.check == Check::Development) {
+            page += &format!("{:VERDICT_COLUMN_WIDTH$}{SKIPPED_CHECKS_NOTE}\n", "");
         }
     }
     let passed_check_names = passed_checks(findings);
@@ -87,6 +93,15 @@ fn format_summary(findings: &[Finding]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn development_cluster_mentions_the_skipped_checks() {
+        let findings = [Finding::new(Check::Development, Verdict::Problem, "one machine")];
+        assert_eq!(
+            render_findings(&findings, &NodeNames::default(), false),
+            format!("PROBLEM  one machine\n         {SKIPPED_CHECKS_NOTE}\n1 problem\n")
+        );
+    }
 
     #[test]
     fn groups_findings_with_their_advice() {

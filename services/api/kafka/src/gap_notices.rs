@@ -27,9 +27,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::client_library::ClientLibrary;
+use crate::sent_notice::SentNotice;
 
 /// How long a gap notice stays valid if its client does not resume.
 const GAP_NOTICE_TTL: Duration = Duration::from_secs(30);
+/// The same for a connection that has reached the gap again after its notice expired. The Java client prefetches the error,
+/// and looks up the offset only in its next poll, so a slow application would otherwise loop.
+const REPEATED_GAP_NOTICE_TTL: Duration = Duration::from_secs(10 * 60);
 /// Maximum number of gap notices that a node remembers. If a client's notice is dropped, the client restarts from the
 /// beginning of the partition and reaches the gap again.
 const MAX_GAP_NOTICES: usize = 16 * 1024;
@@ -52,11 +56,21 @@ type GapNoticeMap = HashMap<(ClientKey, Lane), GapNotice>;
 struct GapNotice {
     resume_offset: Offset,
     sent_at: Instant,
+    ttl: Duration,
     connection: Weak<ConnectionNotices>,
 }
 
-/// When a client was first notified of a stalled or skipped transaction, and the connections that know of it.
-type TransactionNotice = (Instant, Vec<Weak<ConnectionNotices>>);
+impl GapNotice {
+    fn is_valid(&self) -> bool {
+        self.sent_at.elapsed() < self.ttl
+    }
+}
+
+/// The connections that know of a stalled or skipped transaction, and since when.
+type NotifiedConnections = Vec<(Weak<ConnectionNotices>, Instant)>;
+/// When a client was first notified of a stalled or skipped transaction, and its connections that know of it.
+type TransactionNotice = (Instant, NotifiedConnections);
+type SentNoticesByLane = HashMap<Lane, HashMap<(State, Offset), SentNotice>>;
 
 #[derive(Default)]
 struct StalledTransactionNotices {
@@ -75,6 +89,8 @@ struct NodeNoticeStore {
 struct ConnectionNotices {
     /// `None` if the client may look up offsets on another connection, so that the node must hold its gap notices.
     gap_notices: Option<Mutex<GapNoticeMap>>,
+    transaction_notices: Mutex<SentNoticesByLane>,
+    opened_at: Option<Instant>,
 }
 
 /// A handle through which one client uses the node's gap notices. A notice records that the client was told of a gap in
@@ -90,8 +106,11 @@ pub(crate) struct GapNotices {
 impl GapNotices {
     /// Returns a handle for a new connection.
     pub fn for_connection(&self, library: ClientLibrary) -> Self {
-        let connection =
-            ConnectionNotices { gap_notices: library.uses_one_connection().then(Mutex::default) };
+        let connection = ConnectionNotices {
+            gap_notices: library.uses_one_connection().then(Mutex::default),
+            transaction_notices: Mutex::default(),
+            opened_at: Some(Instant::now()),
+        };
         Self { connection: Arc::new(connection), ..self.clone() }
     }
 
@@ -115,17 +134,21 @@ impl GapNotices {
         if gaps.len() >= MAX_GAP_NOTICES {
             gaps.clear();
         }
-        let connection = Arc::downgrade(&self.connection);
-        gaps.insert((client, lane), GapNotice { resume_offset, sent_at: Instant::now(), connection });
+        let (key, connection) = ((client, lane), Arc::downgrade(&self.connection));
+        let ttl = gaps
+            .get(&key)
+            .filter(|last| last.resume_offset == resume_offset && last.connection.ptr_eq(&connection))
+            .map_or(GAP_NOTICE_TTL, |last| if last.is_valid() { last.ttl } else { REPEATED_GAP_NOTICE_TTL });
+        gaps.insert(key, GapNotice { resume_offset, sent_at: Instant::now(), ttl, connection });
     }
 
-    /// If a gap in `lane` was reported to the client within `GAP_NOTICE_TTL`, returns the offset at which the client
-    /// should resume. The notice remains, because sarama and kafka-go make several lookups for one reset.
+    /// If a gap in `lane` was recently reported to the client, returns the offset at which the client should
+    /// resume. The notice remains, because sarama and kafka-go make several lookups for one reset.
     pub fn resume_offset(&self, lane: Lane) -> Option<Offset> {
         let (notices, client) = self.gap_notices();
         let gaps = notices.lock();
         let notice = gaps.get(&(client, lane))?;
-        (notice.sent_at.elapsed() < GAP_NOTICE_TTL).then_some(notice.resume_offset)
+        notice.is_valid().then_some(notice.resume_offset)
     }
 
     /// Removes the notices of the gaps that the client's fetch offsets have passed. A later offset on another connection
@@ -148,6 +171,19 @@ impl GapNotices {
         }
     }
 
+    /// Makes the transaction notices due again that the client may have discarded. See [`SentNotice`].
+    pub fn record_rewinds(&self, fetch_offsets: impl Iterator<Item = (Lane, Offset)>) {
+        let mut sent = self.connection.transaction_notices.lock();
+        if sent.is_empty() {
+            return;
+        }
+        for (lane, offset) in fetch_offsets {
+            for notice in sent.get_mut(&lane).into_iter().flat_map(HashMap::values_mut) {
+                notice.record_fetch(offset);
+            }
+        }
+    }
+
     /// Records notices of stalled or skipped transactions for a client that fetches at `fetch_offset`. Returns whether
     /// any notice is new to the client, and so must be sent.
     pub fn record_transaction_notices(
@@ -163,6 +199,8 @@ impl GapNotices {
                 .retain(|_, (recorded_at, _)| now - *recorded_at < TRANSACTION_NOTICE_REPEAT_INTERVAL);
             notices.pruned_at = Some(now);
         }
+        let mut sent_by_lane = self.connection.transaction_notices.lock();
+        let sent = sent_by_lane.entry(lane).or_default();
         let mut has_new_notice = false;
         for &(state, first_offset) in transactions {
             let notice_key = (self.client_key(), lane, state, first_offset);
@@ -171,7 +209,8 @@ impl GapNotices {
                 continue;
             }
             let (_, connections) = notices.sent_at.entry(notice_key).or_insert((now, Vec::new()));
-            if !self.join_notified(connections) {
+            let is_due = sent.get_mut(&(state, first_offset)).is_some_and(SentNotice::take_due);
+            if !self.join_notified(connections) && !is_due {
                 continue;
             }
             let notice = match state {
@@ -189,6 +228,7 @@ impl GapNotices {
                 }
             };
             has_new_notice = true;
+            sent.entry((state, first_offset)).or_default().record_sent(fetch_offset);
             let (client_id, address) =
                 (self.client_id.as_str(), self.client_address.map(tracing::field::display));
             let client_id: String = client_id.escape_debug().take(MAX_CLIENT_ID_BYTES).collect();
@@ -200,14 +240,18 @@ impl GapNotices {
 
     /// Adds this connection to those that know of a transaction, and returns whether it needs the notice. It inherits
     /// the notice of a closed connection, because an application that exits on an error would otherwise never get past it.
-    fn join_notified(&self, connections: &mut Vec<Weak<ConnectionNotices>>) -> bool {
+    /// A connection that was already open at the time of that notice belongs to another consumer.
+    fn join_notified(&self, connections: &mut NotifiedConnections) -> bool {
         let own = Arc::downgrade(&self.connection);
-        if connections.iter().any(|connection| connection.ptr_eq(&own)) {
+        if connections.iter().any(|(connection, _)| connection.ptr_eq(&own)) {
             return false;
         }
-        let closed = connections.iter().position(|connection| connection.strong_count() == 0);
+        let closed = connections.iter().position(|(connection, notified_at)| {
+            connection.strong_count() == 0 && self.connection.opened_at >= Some(*notified_at)
+        });
         let inherited = closed.map(|index| connections.swap_remove(index));
-        connections.push(own);
+        connections
+            .push((own, inherited.as_ref().map_or_else(Instant::now, |(_, notified_at)| *notified_at)));
         inherited.is_none()
     }
 
@@ -245,16 +289,39 @@ mod tests {
         }
     }
 
-    #[test]
-    fn transaction_notice_reaches_each_consumer_but_not_a_restarted_one() {
+    #[tokio::test(start_paused = true)]
+    async fn transaction_notice_reaches_each_consumer_but_not_a_restarted_one() {
         let node = GapNotices::default();
         let is_notified = |consumer: &GapNotices| {
             consumer.record_transaction_notices(LANE, Offset(3), &[(State::Skipped, Offset(3))])
         };
-        let [first, second, restarted, third] = [(); 4].map(|()| connect(&node, "kgo", "shared"));
+        let [first, second, slow] = [(); 3].map(|()| connect(&node, "kgo", "shared"));
+        tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!([&first, &second, &first, &second].map(is_notified), [true, true, false, false]);
         drop(first);
-        assert_eq!([&second, &restarted, &third].map(is_notified), [false, false, true]);
+        let [restarted, third] = [(); 2].map(|()| connect(&node, "kgo", "shared"));
+        assert_eq!([&second, &slow, &restarted, &third].map(is_notified), [false, true, false, true]);
+    }
+
+    #[test]
+    fn transaction_notice_is_repeated_if_the_client_may_have_discarded_it() {
+        let consumer = connect(&GapNotices::default(), "librdkafka", "a");
+        let is_notified_at = |offset: u64| {
+            consumer.record_rewinds([(LANE, Offset(offset))].into_iter());
+            offset == 3
+                && consumer.record_transaction_notices(LANE, Offset(3), &[(State::Skipped, Offset(3))])
+        };
+        assert_eq!([3, 3, 8, 1, 3, 3].map(is_notified_at), [true, false, false, false, true, false]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_consumer_passes_a_gap_at_its_second_attempt() {
+        let consumer = connect(&GapNotices::default(), "apache-kafka-java", "a");
+        for expected_start in [None, Some(Offset(7))] {
+            consumer.record_gap(LANE, Offset(7));
+            tokio::time::advance(Duration::from_secs(300)).await;
+            assert_eq!(consumer.resume_offset(LANE), expected_start);
+        }
     }
 
     #[tokio::test(start_paused = true)]

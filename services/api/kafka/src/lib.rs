@@ -20,6 +20,7 @@ mod messages;
 mod produce;
 mod produce_request;
 mod redirects;
+mod sent_notice;
 mod session;
 mod share_v2;
 mod stamps;

@@ -252,9 +252,9 @@ impl ProtocolSession {
     ) -> Result<FetchedLane, ApiError> {
         let (start_offset, mut stable_offset, end_offset) = bounds?;
         let LaneFetch { lane, from_offset, stop_before_offset, max_bytes, read_committed } = *fetch;
-        let is_blocked = stable_offset <= from_offset && stable_offset < end_offset;
+        let blocked_at = Some(stable_offset).filter(|offset| *offset <= from_offset && *offset < end_offset);
         let notices_for = |batches: &[LaneBatch]| match read_committed {
-            true => stalled_transactions_to_report(self.0.read_call.gateway(), lane, is_blocked, batches),
+            true => stalled_transactions_to_report(self.0.read_call.gateway(), lane, blocked_at, batches),
             false => Vec::new(),
         };
         let make_empty_result = move |start_offset| FetchedLane {
@@ -460,19 +460,17 @@ fn serves_lane(gateway: &Gateway, lane: Lane) -> bool {
 }
 
 /// Returns the notices about stalled or skipped transactions that a read-committed reader should receive together with
-/// `batches`. `is_blocked` means that the reader has reached an open transaction.
+/// `batches`. `blocked_at` is the start of the open transaction that the reader has reached, if any.
 fn stalled_transactions_to_report(
     gateway: &Gateway,
     lane: Lane,
-    is_blocked: bool,
+    blocked_at: Option<Offset>,
     batches: &[LaneBatch],
 ) -> Vec<(State, Offset)> {
     let (placement, now) = (gateway.region().placement(), gateway.clock().now());
     let mut notices = Vec::new();
-    if is_blocked && is_lane_stalled(gateway, lane) {
-        // Report offset zero instead of the reader's position, so that the notice for a stalled lane is the same for
-        // every read.
-        notices.push((State::Stalled, Offset::ZERO));
+    if let Some(first_offset) = blocked_at.filter(|_| is_lane_stalled(gateway, lane)) {
+        notices.push((State::Stalled, first_offset));
     }
     for batch in batches.iter().filter(|batch| batch.transaction_status == TransactionStatus::Unknown) {
         // Placement may not list the skipped transaction, if the transaction's end marker was lost or the origin

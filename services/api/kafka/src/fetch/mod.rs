@@ -82,6 +82,7 @@ async fn handle_fetch<C: Caller>(
         options.max_bytes.min(egress_limit_bytes),
     );
     gap_notices.forget_passed_gaps(collector.fetch_offsets());
+    gap_notices.record_rewinds(collector.fetch_offsets());
     if options.read_committed {
         collector.enable_read_committed();
     }

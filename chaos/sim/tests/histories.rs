@@ -81,6 +81,11 @@ fn ended_shard_need_not_reach_frames_that_only_a_former_member_skipped() {
     check_histories([4_900_001_619].into_iter(), &[]);
 }
 
+#[test]
+fn mirror_follower_commits_frames_that_its_new_leader_skipped() {
+    check_histories([2_217_405].into_iter(), &[]);
+}
+
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.
 fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) -> Coverage {
     let is_full_run = std::env::var("MERIDIAN_SEED").is_err();

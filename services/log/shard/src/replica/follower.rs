@@ -41,6 +41,10 @@ impl Follower {
         self.match_state == LogMatchState::Matched
     }
 
+    pub fn has_matched_through(&self, seq: Seq) -> bool {
+        self.has_matched_leader_log() && seq <= self.matched_seq
+    }
+
     /// Records that the log matches the leader's up to `seq`.
     pub fn advance_matched_seq(&mut self, seq: Seq) {
         self.matched_seq = self.matched_seq.max(seq);

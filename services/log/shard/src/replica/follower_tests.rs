@@ -1,5 +1,7 @@
 //! Tests of the follower role, with two or three replicas and manual message delivery.
 
+mod checkpoints;
+
 use meridian_types::{LogEpoch, SetVersion};
 
 use super::*;
@@ -514,24 +516,6 @@ fn probe_trusts_committed_frame_before_flush() {
     assert_eq!(nodes[1].faults, [ReplicationError::LeaderMissingFrame { seq: Seq(2) }]);
 }
 
-/// While a follower probes, an uncommitted frame must not count as matching the leader's log. Otherwise a checkpoint
-/// that arrives before the probe response would be discarded, and the follower would stay behind after truncating its
-/// log.
-#[test]
-fn uncommitted_frame_is_not_known_to_match_while_probing() {
-    let mut nodes = cluster_with_commits(0);
-    nodes[0].step(ReplicaInput::Publish(build_publish(1, 1, None)));
-    nodes[0].flush_log();
-    let frames = vec![nodes[0].volume[1].clone()];
-    nodes[1]
-        .receive(NodeId(1), ReplicaMessage::Frames { epoch: LeaderEpoch(1), frames, committed_seq: Seq(1) });
-    assert!(nodes[1].replica.contains_leader_frame(Seq(2)));
-    nodes[1].step(ReplicaInput::ReconnectedToLeader);
-    assert!(
-        nodes[1].replica.contains_leader_frame(Seq(1)) && !nodes[1].replica.contains_leader_frame(Seq(2))
-    );
-}
-
 #[test]
 fn keeps_frames_and_commits_received_before_probe_response() {
     let mut nodes = cluster_with_commits(0);
@@ -774,21 +758,4 @@ fn probe_after_reconnect_trusts_frames_from_leader() {
         panic!("{outbox:?}")
     };
     assert_eq!((probed_point.seq, *is_known_to_match), (Seq(3), true));
-}
-
-#[test]
-fn leader_notifies_learner_ahead_after_checkpoint() {
-    let mut leader = TestNode::new(1, ShardKind::Mirror);
-    leader.fence(1);
-    leader.elect(1, 1);
-    leader.outbox.clear();
-    let (epoch, replica_set_version) = (LeaderEpoch(1), SetVersion(1));
-    leader.receive(NodeId(4), ReplicaMessage::Flushed { epoch, replica_set_version, seq: Seq(3) });
-    assert_eq!(leader.outbox, []);
-    leader.step(ReplicaInput::CheckpointInstalled(DroppedFrameRun::new(
-        &crate::tests_support::tick_frame(5).header,
-        NOW,
-    )));
-    assert_eq!(leader.outbox, [(NodeId(4), ReplicaMessage::NewLeader { epoch })]);
-    assert_eq!(leader.replica.flushed_seq_of(NodeId(4)), None, "nothing is known to be the same");
 }

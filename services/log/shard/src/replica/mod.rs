@@ -554,20 +554,20 @@ impl Replica {
     }
 
     /// Returns whether the log is known to contain the leader's frame `seq`. A follower's uncommitted frames do not
-    /// count until the leader has confirmed where their logs match, because they may still be truncated.
+    /// count until the leader has confirmed them, because until then they may be truncated and cannot be committed.
     pub fn contains_leader_frame(&self, seq: Seq) -> bool {
-        let is_probing =
-            matches!(&self.role, ReplicaRole::Follower(follower) if !follower.has_matched_leader_log());
-        seq <= if is_probing {
-            self.log_positions.committed_seq.min(self.log_end().seq)
-        } else {
-            self.log_end().seq
-        }
+        let is_confirmed = match &self.role {
+            ReplicaRole::Follower(follower) => {
+                seq <= self.log_positions.committed_seq || follower.has_matched_through(seq)
+            }
+            ReplicaRole::Leader(_) | ReplicaRole::Idle => true,
+        };
+        is_confirmed && seq <= self.log_end().seq
     }
 
     /// Returns whether a checkpoint received in `epoch` may be installed, which skips the frames that the checkpoint
     /// replaces. Returns `None` if the caller must wait, because earlier frames are not yet applied or the log is not
-    /// yet matched with the leader's.
+    /// yet matched with the leader's. After `Some(false)`, the caller must restart the probe.
     pub fn may_install_checkpoint(&self, epoch: LeaderEpoch) -> Option<bool> {
         let log_matches_leader = match &self.role {
             ReplicaRole::Idle if self.is_refilling(epoch) => true,
@@ -575,7 +575,10 @@ impl Replica {
             ReplicaRole::Follower(follower) if follower.epoch == epoch => follower.has_matched_leader_log(),
             ReplicaRole::Leader(_) | ReplicaRole::Follower(_) | ReplicaRole::Idle => return Some(false),
         };
-        if self.is_faulted {
+        // A mirror's follower keeps the frames that its new leader lacked, and commits them when the leader resends them.
+        // If the leader sends a checkpoint instead, only a probe can confirm them.
+        let has_unconfirmed_frames = log_matches_leader && !self.contains_leader_frame(self.log_end().seq);
+        if self.is_faulted || has_unconfirmed_frames {
             Some(false)
         } else {
             (log_matches_leader && self.are_all_frames_applied()).then_some(true)

@@ -83,7 +83,7 @@ fn ended_shard_need_not_reach_frames_that_only_a_former_member_skipped() {
 
 #[test]
 fn mirror_follower_commits_frames_that_its_new_leader_skipped() {
-    check_histories([2_217_405].into_iter(), &[]);
+    check_histories([2_217_405, 2_219_308].into_iter(), &[]);
 }
 
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.

@@ -171,6 +171,15 @@ fn format_2_matches_golden_file() {
     assert_eq!(&manifest.to_bytes()[..], bytes);
 }
 
+/// `meridian backup create` wrote this file too.
+#[test]
+fn mark_for_trimmed_events_matches_golden_file() {
+    let bytes = include_str!("../golden/manifest-1-trimmed.json").trim_end().as_bytes();
+    let manifest = Manifest::from_bytes(bytes).unwrap();
+    assert!(manifest.streams[0].has_trimmed_events);
+    assert_eq!(&manifest.to_bytes()[..], bytes);
+}
+
 #[test]
 fn tenant_settings_encoding_is_stable_and_earlier_fields_are_read() {
     let with_settings = |tenant: v1::Tenant| Manifest {

@@ -86,6 +86,11 @@ fn mirror_follower_commits_frames_that_its_new_leader_skipped() {
     check_histories([2_217_405, 2_219_308].into_iter(), &[]);
 }
 
+#[test]
+fn frozen_leader_may_commit_a_frame_that_a_later_replica_set_has() {
+    check_histories([2_301_912].into_iter(), &[]);
+}
+
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.
 fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) -> Coverage {
     let is_full_run = std::env::var("MERIDIAN_SEED").is_err();

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use meridian_shard::{PublishAck, PublishRejection, RequestId, ShardKind};
-use meridian_storage::Frame;
-use meridian_types::{NodeId, Seq, ShardId};
+use meridian_shard::{PublishAck, PublishRejection, ReplicaSet, RequestId, ShardKind};
+use meridian_storage::{ChainHash, Frame};
+use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
 use super::{ProcessId, SimCluster, SimEvent, feeds};
 use crate::check::contiguity::ContiguityChecker;
@@ -84,6 +84,32 @@ pub(super) fn check_flushed_frames_on_disk(cluster: &mut SimCluster, pid: Proces
     }
 }
 
+/// Checks that a frame is synced at a majority of its leader's replica set, or of a set that has replaced it. A frozen
+/// leader can count a flush report after its sender has left the set and truncated its log.
+fn check_durable(
+    cluster: &mut SimCluster,
+    pid: ProcessId,
+    shard: ShardId,
+    status: &str,
+    point: (Seq, ChainHash),
+    leader_set: &ReplicaSet,
+) {
+    let group = cluster.placement_group_of(pid.node);
+    let check_set = |set: &ReplicaSet| {
+        DurableAckChecker::check_synced_on_majority(status, shard, point, set, |id| {
+            cluster.stored_log(id, shard)
+        })
+    };
+    let result = check_set(leader_set).or_else(|error| {
+        let sets = cluster
+            .replica_sets
+            .range((group, shard, LeaderEpoch(0))..=(group, shard, LeaderEpoch(u32::MAX)));
+        let mut later_sets = sets.map(|(_, set)| set).filter(|set| set.version > leader_set.version);
+        if later_sets.any(|set| check_set(set).is_ok()) { Ok(()) } else { Err(error) }
+    });
+    cluster.record_result(Invariant::AckedFramesAreDurable, result);
+}
+
 /// Checks the frames that a replica has newly committed. An origin leader's frames are added to the reference log.
 pub(super) fn check_newly_committed_frames(cluster: &mut SimCluster, pid: ProcessId, shard: ShardId) {
     let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get_mut(&shard)) else {
@@ -108,15 +134,7 @@ pub(super) fn check_newly_committed_frames(cluster: &mut SimCluster, pid: Proces
         && let (Some(replica_set), Some(last_frame)) = (&replica_set, &last_frame)
     {
         let committed_point = (committed_seq, last_frame.header.chain_hash);
-        let stored_log_of = |id| cluster.stored_log(id, shard);
-        let result = DurableAckChecker::check_synced_on_majority(
-            "committed",
-            shard,
-            committed_point,
-            replica_set,
-            stored_log_of,
-        );
-        cluster.record_result(Invariant::AckedFramesAreDurable, result);
+        check_durable(cluster, pid, shard, "committed", committed_point, replica_set);
     }
     if let (Some(epoch), ShardKind::Origin, Some(last_frame)) = (epoch, shard_kind, &last_frame) {
         let result = DurableAckChecker::check_commit_epoch(pid.node, epoch, last_frame);
@@ -202,15 +220,7 @@ pub(super) fn on_publish_ack(
         cluster.coverage.record_hit("effect: Ack of what a past incarnation wrote");
     }
     if let (Some(replica_set), Some(chain_hash), false) = (&replica_set, chain_hash, is_past_incarnation) {
-        let stored_log_of = |id| cluster.stored_log(id, shard);
-        let result = DurableAckChecker::check_synced_on_majority(
-            "acknowledged",
-            shard,
-            (ack.seq, chain_hash),
-            replica_set,
-            stored_log_of,
-        );
-        cluster.record_result(Invariant::AckedFramesAreDurable, result);
+        check_durable(cluster, pid, shard, "acknowledged", (ack.seq, chain_hash), replica_set);
     }
     let Some(PendingRequest::Publish { client, batch_id: batch, publish }) = pending else { return };
     let origin_shard = ShardId { origin: ack.lane.origin, ..shard };

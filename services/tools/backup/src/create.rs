@@ -15,6 +15,7 @@ use crate::archive::{Archive, PacksByStream};
 use crate::audit::{AUDIT_STREAM, copy_audit_log};
 use crate::audit_restore::RESTORED_AUDIT_STREAM;
 use crate::billing::BillingConfig;
+use crate::clients::{MAX_CONCURRENT_STREAM_QUERIES, tenant_client};
 use crate::cluster_settings::{ClusterSettings, read_links, read_replication_factors};
 use crate::compaction::{Horizon, HorizonHolds, is_compacting, was_compacted};
 use crate::consistency::inconsistency_messages;
@@ -36,8 +37,6 @@ use crate::{
     in_place, join_task, schemas,
 };
 
-/// The number of streams that are queried concurrently.
-pub(crate) const MAX_CONCURRENT_STREAM_QUERIES: usize = 16;
 const MAX_CONCURRENT_CUTS: usize = 32;
 /// Longer than a node waits for unreachable regions before it returns a cut without them.
 const MIN_CUT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -615,16 +614,6 @@ async fn wait_for_outage(client: &Client) -> SdkError {
             return error;
         }
     }
-}
-
-/// Returns a client of the same nodes for the streams of `tenant`.
-pub(crate) fn tenant_client(
-    client: &Client,
-    tenant: &str,
-    idle_timeout: Duration,
-) -> Result<Client, BackupError> {
-    let tenant = TenantName::new(tenant).map_err(SdkError::from)?;
-    Ok(client.with_options(ClientOptions { tenant, retry_for: idle_timeout, ..ClientOptions::default() })?)
 }
 
 /// Returns a stream of tenant `system` if this client can see it, and whether the client may read it.

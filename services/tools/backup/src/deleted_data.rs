@@ -12,7 +12,7 @@ use meridian_types::{Cursor, Lane, Offset, StreamId};
 
 use crate::BackupError;
 use crate::archive::{Archive, PacksByStream};
-use crate::create::{MAX_CONCURRENT_STREAM_QUERIES, tenant_client};
+use crate::clients::{MAX_CONCURRENT_STREAM_QUERIES, tenant_client};
 use crate::extents::lane_start_offset;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::pack::LaneKey;

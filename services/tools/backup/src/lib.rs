@@ -20,6 +20,7 @@ mod audit;
 mod audit_restore;
 mod billing;
 mod chain;
+mod clients;
 mod cluster_settings;
 mod compaction;
 mod consistency;

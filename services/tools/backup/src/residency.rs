@@ -10,7 +10,7 @@ use meridian_sdk::residency::active_regions;
 use meridian_sdk::{Client, v1};
 
 use crate::BackupError;
-use crate::create::tenant_client;
+use crate::clients::tenant_client;
 use crate::manifest::TenantRegions;
 
 /// The regions of the target cluster and of its tenants.

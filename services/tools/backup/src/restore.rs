@@ -35,11 +35,11 @@ use self::offsets::ExactPlanner;
 use self::tiering::adapt_tiered_streams;
 use crate::archive::Archive;
 use crate::billing::{BillingConfig, BillingRestoreCounts};
+use crate::clients::tenant_client;
 use crate::cluster_settings::{
     ClusterSettings, find_paused_link, read_links, read_replication_factors, replication_notes,
 };
 use crate::compaction::{compaction_conflict, keep_compaction_off};
-use crate::create::tenant_client;
 use crate::cut_reader::summarise_cut;
 use crate::exact_restore::ExactRestore;
 use crate::group_mark::has_pending_groups;

@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use crate::BackupError;
 use crate::archive::Archive;
-use crate::create::tenant_client;
+use crate::clients::tenant_client;
 use crate::cut_reader::CutReader;
 use crate::manifest::{Base64Protobuf, Manifest, SchemaRegistry, StreamEntry};
 use crate::merge::MergedBatches;

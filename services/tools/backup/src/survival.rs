@@ -7,7 +7,7 @@ use meridian_sdk::residency::active_regions;
 use meridian_sdk::{Client, SdkError, v1};
 
 use crate::BackupError;
-use crate::create::tenant_client;
+use crate::clients::tenant_client;
 use crate::manifest::Manifest;
 
 /// Gives a missing stream the home that it gets if its tenant survives the loss of a region. The error is the reason why

@@ -8,9 +8,9 @@ use meridian_sdk::{Client, LaneRange, SdkError, v1};
 use meridian_types::{Offset, RegionId, StreamId};
 
 use crate::archive::Archive;
+use crate::clients::tenant_client;
 use crate::compaction::Horizon;
 use crate::consistency::unchecked_compaction_fault;
-use crate::create::tenant_client;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::has_late_event_header;
 use crate::pack::{LaneKey, LanePositions, PackedBatch};

@@ -143,10 +143,9 @@ async fn expired_events_of_another_region_are_reported_once_and_reset_no_consume
     nodes[0].streams().trim_stream(request).await.unwrap();
     convert(&nodes[0], "us").await.unwrap();
     // The segment of eu starts at 4, where a consumer in the home has missed nothing of its topic.
+    assert_eq!(us.fetch(STREAM, 4).await, Ok(vec![6]));
     assert_eq!(us.fetch(STREAM, 5).await, Err(ResponseError::UnknownServerError));
-    for offset in [4, 5] {
-        assert_eq!(us.fetch(STREAM, offset).await, Ok(vec![6]));
-    }
+    assert_eq!(us.fetch(STREAM, 5).await, Ok(vec![6]));
     assert_eq!(us.fetch(STREAM, 2).await, Err(ResponseError::OffsetOutOfRange));
     assert_eq!(nodes[0].read_metric("meridian_expired_history_skips_total").await, 3);
     // A group of eu can start at the first offset, where it has missed nothing of its topic.

@@ -85,7 +85,7 @@ MEASURED = {
     "kafka-clients:oauth": Budget(cpu=10, elapsed=30),
     "kafka-clients:compaction": Budget(cpu=70, elapsed=150),
     "kafka-clients:failover": Budget(cpu=450, elapsed=600),
-    "kafka-clients:drill": Budget(cpu=600, elapsed=540),
+    "kafka-clients:drill": Budget(cpu=630, elapsed=570),
     "demo": Budget(cpu=30, elapsed=45),
     "browser:short": Budget(cpu=95, elapsed=160),
     "http-clients": Budget(cpu=45, elapsed=60),

@@ -57,8 +57,7 @@ fn mirror_follower_probes_again_if_a_checkpoint_covers_its_unconfirmed_frames() 
 
     frames[2..].iter().for_each(|frame| nodes[1].mirror_frame(frame.clone()));
     nodes[1].flush_log();
-    nodes[0].step(ReplicaInput::ReconnectedToLeader);
-    deliver_all(&mut nodes, &[1, 2]);
+    replicate(&mut nodes, &[1, 2]);
     assert_eq!(nodes[0].replica.log_positions().applied_seq, Seq(5));
     assert_eq!(nodes[0].replica.may_install_checkpoint(epoch), Some(true));
 }

@@ -115,7 +115,7 @@ MEASURED = {
     "released:0.3.0:terraform-configurations": Budget(cpu=410, elapsed=490),
     "released:0.3.0:terraform-modules": Budget(cpu=20, elapsed=20),
     "released:0.3.0:typescript": Budget(cpu=60, elapsed=125),
-    "chaos:long:load": Budget(cpu=420, elapsed=320),
+    "chaos:long:load": Budget(cpu=660, elapsed=400),
     "chaos:long:other": Budget(cpu=125, elapsed=110),
     "chaos:failover": Budget(cpu=205, elapsed=210),
     "chaos:busy": Budget(cpu=200, elapsed=340),

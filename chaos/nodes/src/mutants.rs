@@ -91,10 +91,14 @@ impl Hunt {
             let plan = Plan { storage: StorageOptions::default(), ..plan };
             let mutated = Plan { mutant: Some(format!("{mutant:?}")), ..plan.clone() };
             let mutated = Run::simulate(mutated, &Options::default())?;
-            let Some(failure) = mutated.first_failure() else { continue };
+            if mutated.first_failure().is_none() {
+                continue;
+            }
             let original = Run::simulate(plan, &Options::default())?;
             if original.first_failure().is_none() {
-                println!("{mutant:?}: caught in run {count}, by seed {}: {failure}", original.plan.seed);
+                // A mutant can violate several invariants, and the schedule decides which comes first.
+                println!("{mutant:?}: caught in run {count}, by seed {}", original.plan.seed);
+                mutated.report.failures.iter().for_each(|failure| println!("  {failure}"));
                 return Ok(true);
             }
             println!("This seed also fails without the mutant:\n{original}");

@@ -415,7 +415,7 @@ fn features_keep_acknowledged_events_of_a_lost_region_only_with_the_timeout_labe
 #[test]
 fn features_with_a_deliberate_bug_are_caught() {
     for (mutant, invariant) in [
-        ("ReusedKeyAccepted", "AcknowledgedEventsSurvive"),
+        ("ReusedKeyAccepted", "IdempotencyKeysAreUnique"),
         ("FilterFailureHidden", "FilterFailuresAreReported"),
         ("ScheduledJobsForgotten", "LossesAreReported"),
     ] {

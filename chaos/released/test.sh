@@ -71,6 +71,11 @@ backport_test_fixes() {
         edit "/rest, err := client.NewConsumer\(\"payments\"/i $await \"payments\"); err != nil { t.Fatal(err) }" "$dir/live_test.go"
         edit "/read := func\(options /i $await \"starts\"); err != nil { t.Fatal(err) }" "$dir/live_test.go"
         ;;
+    0.2.0:examples)
+        # Empty the log first, or the script can match a line of the previous cluster.
+        # shellcheck disable=SC2016
+        edit '/ dev --regions us /i : >"$folder/log"' services/sdk/examples/test.sh
+        ;;
     0.2.0:kafka-go)
         # A restarted node answers clients before `meridian dev` records its new PID.
         edit '/if err := syscall.Kill/ { N; N; s/if err := ([^;]*);.*/until(ctx, t, "the node is killed", func() bool { return \1 == nil })/ }' \

@@ -75,5 +75,13 @@ def find(path: str) -> Object | None:
         raise
 
 
+def delete_if_present(path: str) -> None:
+    try:
+        request("DELETE", path)
+    except ApiError as error:
+        if error.status != 404:
+            raise
+
+
 def items(path: str) -> list[Object]:
     return list(request("GET", path)["items"])

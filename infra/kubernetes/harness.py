@@ -249,6 +249,6 @@ class Namespace:
         ]
         for path in paths:
             if (found := api.find(path)) and "deletionTimestamp" not in found["metadata"]:
-                api.request("DELETE", path)
+                api.delete_if_present(path)
         wait(f"namespace {self.name} is gone", lambda: not any(map(api.find, paths)))
         Namespace.created.remove(self)

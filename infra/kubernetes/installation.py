@@ -1,5 +1,6 @@
 """Installs the operator with the Helm chart, and kills or measures its process."""
 
+import contextlib
 import os
 import signal
 from pathlib import Path
@@ -75,10 +76,12 @@ def kill() -> None:
     """Sends SIGKILL, and replaces the pods, because the kubelet would delay each further restart for longer."""
     log("killing the operator")
     killed = pods()
+    # The pods of the previous call may still be terminating, and can disappear at any time.
     for pid in process_ids():
-        os.kill(pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
     for pod in killed:
-        api.request("DELETE", f"{collection('Pod', NAMESPACE)}/{pod['metadata']['name']}")
+        api.delete_if_present(f"{collection('Pod', NAMESPACE)}/{pod['metadata']['name']}")
 
 
 def cpu_seconds() -> float:

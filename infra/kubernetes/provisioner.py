@@ -53,7 +53,7 @@ def reconcile() -> None:
         if volume["status"]["phase"] == "Released":
             name = volume["metadata"]["name"]
             shutil.rmtree(api.STATE / "volumes" / name, ignore_errors=True)
-            api.request("DELETE", f"{VOLUMES}/{name}")
+            api.delete_if_present(f"{VOLUMES}/{name}")
 
 
 if __name__ == "__main__":

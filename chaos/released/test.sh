@@ -91,6 +91,12 @@ backport_test_fixes() {
         edit 's/return KafkaPythonMember\(/from join_workaround import finish_joins_across_polls; finish_joins_across_polls(consumer); &/' \
             "$kafka/clients/python/libraries.py"
         ;;
+    0.3.0:kafka-connect)
+        # A new Kafka broker can answer NOT_COORDINATOR.
+        local test=clients/python/test_mirror_maker.py function='/^def committed_offset/,/^    return int/'
+        edit "${function}d" "$kafka/$test"
+        sed -n "${function}p" "$root/services/api/kafka/$test" >>"$kafka/$test"
+        ;;
     0.[23].0:kafka-tools)
         # On a slow machine, progress lines precede the total.
         edit 's/\^(20000 records sent)/(^| )\1/' "$kafka/clients/tools/test.sh"

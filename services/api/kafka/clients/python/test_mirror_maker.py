@@ -21,8 +21,15 @@ def numbered(first: int, end: int) -> list[Event]:
 def committed_offset(region: str, topic: str) -> int:
     """Returns the committed offset of the group named after the topic, or a negative number if it has none."""
     consumer = confluent_kafka.Consumer({"bootstrap.servers": nodes(region), "group.id": topic})
-    [committed] = consumer.committed([confluent_kafka.TopicPartition(topic, 0)], timeout=30)
-    consumer.close()
+    try:
+        [committed] = consumer.committed([confluent_kafka.TopicPartition(topic, 0)], timeout=30)
+    except confluent_kafka.KafkaException as error:
+        # A new Kafka broker can name itself the coordinator before it leads the offsets topic.
+        if region == "old" and error.args[0].code() == confluent_kafka.KafkaError.NOT_COORDINATOR:
+            return -1
+        raise
+    finally:
+        consumer.close()
     return int(committed.offset)
 
 

@@ -132,6 +132,12 @@ impl Replica {
         leader_point: LogPoint,
         out: &mut Vec<ReplicaEffect>,
     ) {
+        if matches!(&self.role, ReplicaRole::Follower(follower) if follower.epoch == epoch && follower.has_matched_leader_log())
+        {
+            // An outdated probe has reached the leader late. If it reported a doubt, the leader no longer counts this
+            // follower's flushes.
+            return self.send_log_match_probe(self.log_end(), out);
+        }
         let Some(probed_point) = self.point_of_pending_probe(epoch, attempt) else { return };
         let next_probe_point = match self.kind {
             // Next, probe the newest local frame that the leader may have. It is always below the last probe, so

@@ -477,6 +477,22 @@ fn leader_matches_lagging_follower_by_index_lookup() {
 }
 
 #[test]
+fn follower_counts_again_after_its_outdated_doubt_reaches_the_leader() {
+    let mut nodes = cluster_with_commits(1);
+    let outdated_probe = ReplicaMessage::ProbeLogMatch {
+        epoch: LeaderEpoch(1),
+        probe_attempt: 0,
+        probed_point: LogPoint { seq: Seq(9), ..nodes[1].replica.log_end() },
+        in_doubt: true,
+        is_known_to_match: false,
+    };
+    nodes[0].receive(NodeId(2), outdated_probe);
+    assert_eq!(nodes[0].replica.flushed_seq_of(NodeId(2)), None);
+    deliver_all(&mut nodes, &[1, 2]);
+    assert_eq!(nodes[0].replica.flushed_seq_of(NodeId(2)), Some(Seq(2)));
+}
+
+#[test]
 fn finds_log_match_when_follower_learns_of_election_first() {
     let mut nodes = create_three_nodes(ShardKind::Origin);
     for node in &mut nodes {

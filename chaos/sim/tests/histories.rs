@@ -91,6 +91,16 @@ fn frozen_leader_may_commit_a_frame_that_a_later_replica_set_has() {
     check_histories([2_301_912].into_iter(), &[]);
 }
 
+#[test]
+fn shard_commits_after_an_outdated_probe_with_a_doubt() {
+    check_histories([2_326_585].into_iter(), &[]);
+}
+
+#[test]
+fn restored_region_recovers_frames_that_only_a_former_member_has() {
+    check_histories([2_329_826].into_iter(), &["restore: frames are copied from a former replica"]);
+}
+
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.
 fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) -> Coverage {
     let is_full_run = std::env::var("MERIDIAN_SEED").is_err();

@@ -196,7 +196,12 @@ fn kill_nodes_while_publishing(cluster: &mut TestCluster, loads: &[LoadGenerator
 }
 
 /// Returns the shard that holds a partition in its origin region.
-fn shard_of_partition(cluster: &TestCluster, region: &str, stream: &str, partition: u32) -> ShardRow {
+pub(crate) fn shard_of_partition(
+    cluster: &TestCluster,
+    region: &str,
+    stream: &str,
+    partition: u32,
+) -> ShardRow {
     let row: serde_json::Value =
         cluster.run_cli(&["stream", "get", stream, "--region", region, "--json"]).assert_success().json();
     let stream = StreamId(row["id"].as_u64().expect("a stream has an id"));

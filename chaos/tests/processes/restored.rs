@@ -16,6 +16,7 @@ use meridian_types::{Offset, ShardRange};
 use tokio::runtime::Runtime;
 
 use crate::damage::{find_in_volume, flip_bit};
+use crate::node_kills::shard_of_partition;
 
 const STREAM: &str = "restored";
 const PARTITIONS: u32 = 4;
@@ -180,6 +181,43 @@ fn restored_region_copies_the_longer_log_of_a_skipped_node() {
     assert!(!count_values(&cluster, "us").contains_key("mirrored"));
     cluster.spawn_node(&eu[0]);
     wait_for_event(&cluster, "us");
+}
+
+/// Links read only from the members of a replica set, and the mirror's only member is down.
+#[test]
+fn restored_region_copies_listed_frames_from_a_former_replica() {
+    let runtime = new_runtime();
+    // The third region keeps the catalog's majority.
+    let setup = ClusterSetup {
+        regions: &["us", "eu", "ap"],
+        wan_rtts: "us-eu=10ms,us-ap=10ms,eu-ap=10ms",
+        edit_settings: None,
+    };
+    let mut cluster = TestCluster::start_with_node_count(setup, 3);
+    cluster.create_stream(STREAM, 1);
+    for region in ["us", "eu"] {
+        let _ = cluster.wait_for_stable_shards(region);
+        let _ = cluster.run_cli(&["link", "pause", region, "ap"]).assert_success();
+    }
+    cluster.terminate("us-3");
+    cluster.publish("us", STREAM, &["mirrored".to_owned()], &["--text"]);
+    wait_until("eu has the event", WAIT_TIMEOUT, || {
+        let counts = count_values(&cluster, "eu");
+        counts.contains_key("mirrored").then_some(()).ok_or_else(|| format!("{counts:?}"))
+    });
+    let written = shard_of_partition(&cluster, "us", STREAM, 0);
+    cluster.set_replication_factor("eu", 1);
+    let mirror = cluster.shards("eu").into_iter().find(|row| row.name() == written.name());
+    let last_member = cluster.node_name(mirror.expect("eu mirrors the shard").members[0]);
+    for name in ["us-1", "us-2", last_member.as_str()] {
+        cluster.kill_with_sigkill(name);
+    }
+    restore_from_survivors(&mut cluster, &runtime, &["us-3"]);
+    let publisher = runtime.block_on(connect_publisher(&cluster));
+    let delivery =
+        runtime.block_on(publisher.send(Event::new("new"))).expect("the publisher accepts the event");
+    runtime.block_on(delivery).expect("the event is acknowledged");
+    assert_eq!(count_values(&cluster, "us").into_keys().collect::<Vec<_>>(), ["mirrored", "new"]);
 }
 
 #[test]

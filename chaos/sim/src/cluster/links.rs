@@ -10,9 +10,11 @@ use meridian_shard::checkpoint_queue::FrameSource;
 use meridian_shard::{ReplicaInput, ReplicaProgress, ShardKind};
 use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
-use meridian_types::{NodeId, ShardId};
+use meridian_types::{LeaderEpoch, NodeId, ShardId};
 
-use super::{LinkSourceMessage, ProcessId, SimCluster, SimEvent, labels, link_controls, relays, skipping};
+use super::{
+    LinkSourceMessage, ProcessId, SimCluster, SimEvent, labels, link_controls, relays, restore, skipping,
+};
 use crate::catalog_rows::{region_id, region_index};
 use crate::check::Invariant;
 use crate::node::{FeedSession, MirrorLink, Node};
@@ -93,6 +95,7 @@ impl SimCluster {
         for region in regions {
             self.step_link(pid, region, ConnectionsInput::Tick);
         }
+        restore::copy_from_former_replicas(self, pid);
         self.schedule_after(100_000, SimEvent::LinkTick(pid));
     }
 
@@ -264,19 +267,7 @@ impl SimCluster {
                     );
                     let skipped_frame_count = usize::from(mutant::is(Mutant::ResumeTooFar));
                     let frames: Vec<Frame> = frames.into_iter().skip(skipped_frame_count).collect();
-                    let Some(frames) = skipping::buffer_if_awaiting_checkpoint(
-                        self,
-                        pid,
-                        shard,
-                        epoch,
-                        FrameSource::Link,
-                        frames,
-                    ) else {
-                        continue;
-                    };
-                    for frame in frames {
-                        self.step_replica(pid.node, shard, ReplicaInput::AppendMirrored { epoch, frame });
-                    }
+                    self.append_mirrored(pid, shard, epoch, frames);
                 }
                 LinkEffect::Reconnect => {
                     self.coverage.record_hit("link: Reconnect");
@@ -301,6 +292,20 @@ impl SimCluster {
         }
         if let Some(connection) = connection_to_close {
             self.close_link(connection);
+        }
+    }
+
+    pub(super) fn append_mirrored(
+        &mut self,
+        pid: ProcessId,
+        shard: ShardId,
+        epoch: LeaderEpoch,
+        frames: Vec<Frame>,
+    ) {
+        let frames =
+            skipping::buffer_if_awaiting_checkpoint(self, pid, shard, epoch, FrameSource::Link, frames);
+        for frame in frames.into_iter().flatten() {
+            self.step_replica(pid.node, shard, ReplicaInput::AppendMirrored { epoch, frame });
         }
     }
 

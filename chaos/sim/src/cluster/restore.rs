@@ -7,7 +7,7 @@ use meridian_metadata::catalog::{CatalogChange, CommandOutcome, PastIncarnation,
 use meridian_types::{NodeId, Origin, Seq, ShardId};
 use rand::RngExt as _;
 
-use super::{SimCluster, SimEvent, damage};
+use super::{ProcessId, SimCluster, SimEvent, damage, feeds};
 use crate::catalog_rows::{node_row, region_id};
 use crate::check::Invariant;
 use crate::host::ShardHost;
@@ -262,6 +262,40 @@ fn max_reachable_applied_seq(cluster: &SimCluster, shard: ShardId) -> Seq {
     let nodes = reachable_nodes(cluster).filter(|node| cluster.region_must_store_shard(node.region, shard));
     let hosts = nodes.filter_map(|node| node.process.as_ref()?.shard_hosts.get(&shard));
     hosts.map(|host| host.replica.log_positions().applied_seq).max().unwrap_or_default()
+}
+
+/// Copies the frames that a restore entry lists and that no replica set has, as `region/late_frames.rs` does. All other
+/// frames are left to the links.
+pub(super) fn copy_from_former_replicas(cluster: &mut SimCluster, pid: ProcessId) {
+    let Some(node) = cluster.nodes.get(&pid.node) else { return };
+    for (shard, listed_seq) in node.catalog.recovery_targets(node.origin) {
+        let Some(host) = cluster.process(pid).and_then(|process| process.shard_hosts.get(&shard)) else {
+            continue;
+        };
+        let (next_seq, Some(epoch)) = (host.replica.log_end().seq.next(), host.replica.leader_epoch()) else {
+            continue;
+        };
+        if next_seq > listed_seq || host.checkpoint_queue.must_queue_frames(&[]) {
+            continue;
+        }
+        let has_next_frame = |source: &ProcessId| {
+            let process = cluster.nodes[&source.node].process.as_ref();
+            let host = process.and_then(|process| process.shard_hosts.get(&shard));
+            cluster.region_must_store_shard(SimCluster::region_of(source.node), shard)
+                && host.is_some_and(|host| host.replica.log_positions().applied_seq >= next_seq)
+        };
+        let processes = reachable_nodes(cluster).filter_map(|node| cluster.running_process(node.id));
+        let sources: Vec<ProcessId> = processes.filter(has_next_frame).collect();
+        if !sources.iter().all(|source| feeds::is_shard_only_on_other_nodes(cluster, *source, shard)) {
+            continue;
+        }
+        let source = sources.into_iter().find(|source| cluster.network.is_connected(pid.node, source.node));
+        let Some(source) = source.and_then(|source| cluster.process(source)) else { continue };
+        if let Ok(frames) = source.frame_reader.read_applied_frames(shard, next_seq, 4_000) {
+            cluster.coverage.record_hit("restore: frames are copied from a former replica");
+            cluster.append_mirrored(pid, shard, epoch, frames);
+        }
+    }
 }
 
 fn all_chain_hashes(cluster: &SimCluster, shard: ShardId) -> BTreeSet<[u8; 16]> {

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_shard::{RefillError, ShardHandle};
 use meridian_storage::{Frame, SavedTail};
-use meridian_types::{LeaderEpoch, NodeId, ShardId, listed};
+use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, listed};
 use tokio::time::Instant;
 
 use crate::inputs::ClusterAccess;
@@ -26,6 +26,9 @@ use crate::tier_recovery::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A complete shard is checked again after this time, because `meridian disk salvage` may have added a tail.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the links may fetch nothing of the frames that the restore entry lists. Links read only from members of a
+/// replica set, and a former member may have the only copy.
+const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The response of each node of this region, if any.
 type TailsByNode = BTreeMap<NodeId, Option<NodeTails>>;
@@ -34,6 +37,8 @@ type TailsByNode = BTreeMap<NodeId, Option<NodeTails>>;
 enum LateFramesError {
     #[error("waiting for these nodes: {0}. Start or remove them")]
     Awaited(String),
+    #[error("no reachable node has all writes that the restore listed. Start the nodes that are down")]
+    ListedFramesMissing,
     #[error(
         "node {0} cannot supply its file volume/{1}; if this persists, delete the file to abandon its events"
     )]
@@ -49,12 +54,21 @@ enum LateFramesError {
 /// Completes the past shards that this node leads. Never returns.
 pub async fn run_late_frame_recovery(region: Region, find_tiered_hlc: TieredHlcLookup) {
     let mut completed_at: BTreeMap<ShardId, Instant> = BTreeMap::new();
+    let mut last_progress: BTreeMap<ShardId, (Seq, Instant)> = BTreeMap::new();
     let mut logged_errors: BTreeSet<String> = BTreeSet::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         completed_at.retain(|_, at| at.elapsed() < RECHECK_INTERVAL);
         let mut replicas = led_past_shards(&region);
-        replicas.retain(|(replica, _)| !completed_at.contains_key(&replica.id));
+        replicas.retain(|(replica, _)| {
+            let current = (replica.progress().applied_seq, Instant::now());
+            let last = last_progress.entry(replica.id).or_insert(current);
+            if last.0 != current.0 {
+                *last = current;
+            }
+            !completed_at.contains_key(&replica.id)
+                && (has_listed_frames(&region, replica) || last.1.elapsed() >= LINK_STALL_TIMEOUT)
+        });
         let Some(cluster) = region.0.cluster.get().filter(|_| !replicas.is_empty()) else { continue };
         if !cluster.catalog.state().has_feature_level(FeatureLevel::V0_4) {
             continue;
@@ -78,6 +92,7 @@ pub async fn run_late_frame_recovery(region: Region, find_tiered_hlc: TieredHlcL
 /// then, a move of the shard's streams would leave acknowledged events behind. Asks every node.
 pub async fn is_past_shard_complete(region: &Region, shard: ShardId) -> bool {
     let replica = led_past_shards(region).into_iter().find(|(replica, _)| replica.id == shard);
+    let replica = replica.filter(|(replica, _)| has_listed_frames(region, replica));
     let Some(((replica, _), cluster)) = replica.zip(region.0.cluster.get()) else { return false };
     let (tails, survey) = Box::pin(survey_cluster(region, cluster, &[(shard, LeaderEpoch(0))])).await;
     let (catalog, progress) = (cluster.catalog.state(), replica.progress());
@@ -89,7 +104,6 @@ pub async fn is_past_shard_complete(region: &Region, shard: ShardId) -> bool {
         && lanes_behind_buckets(region, &catalog, shard).await.is_ok_and(|lanes| lanes.is_empty())
 }
 
-/// Leaves out the shards for which links are still fetching the frames that the restore entry lists.
 fn led_past_shards(region: &Region) -> Vec<(ShardHandle, LeaderEpoch)> {
     let Some(host) = region.0.shard_host.get() else { return Vec::new() };
     let origin = host.local_origin();
@@ -100,12 +114,17 @@ fn led_past_shards(region: &Region) -> Vec<(ShardHandle, LeaderEpoch)> {
             let epoch = progress
                 .leader_epoch
                 .filter(|_| progress.has_majority_caught_up && progress.fault.is_none())?;
-            let targets = region.0.shard_catalog.recovery_target_seqs(ShardId { origin, ..replica.id });
-            let is_recovered =
-                targets.iter().all(|(shard, seq)| *shard != replica.id || progress.applied_seq >= *seq);
-            is_recovered.then_some((replica, epoch))
+            Some((replica, epoch))
         })
         .collect()
+}
+
+/// Whether a past shard's replica has applied all frames that the restore entry lists.
+fn has_listed_frames(region: &Region, replica: &ShardHandle) -> bool {
+    region.0.local_origin().is_some_and(|origin| {
+        let targets = region.0.shard_catalog.recovery_target_seqs(ShardId { origin, ..replica.id });
+        targets.iter().all(|(shard, seq)| *shard != replica.id || replica.progress().applied_seq >= *seq)
+    })
 }
 
 /// Asks for the logs last, so that they include all frames of the nodes that report that they no longer lead.
@@ -138,6 +157,9 @@ async fn complete_shard(
     let (shard, catalog) = (refill.replica.id, refill.cluster.catalog.state());
     if let Some(copies) = survey.copies.get(&shard) {
         Box::pin(refill.extend_past_shard(copies)).await?;
+    }
+    if !has_listed_frames(refill.region, refill.replica) {
+        return Err(LateFramesError::ListedFramesMissing);
     }
     let may_store =
         |node: NodeId| catalog.node(node).is_none_or(|row| catalog.may_store_shard(row.region, shard.no));

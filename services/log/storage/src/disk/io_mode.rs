@@ -2,6 +2,9 @@
 //!
 //! Either mode can be up to three times faster, depending on the disk, the file system and the file's history, so both
 //! are sampled. Synced data is equally durable in both. Sampling the slower mode costs at most a few percent.
+//!
+//! Each trial of the other mode is compared with the write just before it. If all writes were sampled, a burst of slow ones
+//! would count against the preferred mode alone.
 
 use std::time::Duration;
 
@@ -21,7 +24,7 @@ const FSYNC_COST_AS_BYTES: f64 = 64.0 * 1024.0;
 /// Multiplies the measured time of a large buffered write when I/O modes are compared. Such a write costs more than its
 /// duration, because it takes CPU time from other work and cannot overlap with another write.
 const LARGE_BUFFERED_WRITE_COST_FACTOR: f64 = 1.5;
-/// Number of recent writes timed for each I/O mode. The modes alternate until both have this many samples.
+/// Number of recent trials that are compared. The modes alternate until there are this many.
 const SAMPLES_PER_MODE: usize = 8;
 /// Minimum number of writes between trials of the slower I/O mode. The slower that mode is, the longer the actual
 /// interval.
@@ -64,6 +67,8 @@ struct IoModeComparison {
     direct_write_costs: WriteCostSamples,
     buffered_write_costs: WriteCostSamples,
     buffered_write_cost_factor: f64,
+    /// The cost of the last write, if it used the preferred mode.
+    last_preferred_cost: Option<f64>,
     /// Number of writes since the non-preferred I/O mode was last tried.
     writes_since_mode_trial: u32,
     /// Number of writes since the preferred I/O mode changed.
@@ -71,7 +76,7 @@ struct IoModeComparison {
     last_logged_mode: Option<IoMode>,
 }
 
-/// The cost of the most recent writes in one I/O mode, in seconds per byte.
+/// The cost of the most recently sampled writes in one I/O mode, in seconds per byte.
 #[derive(Clone, Debug, Default)]
 struct WriteCostSamples {
     samples: [f64; SAMPLES_PER_MODE],
@@ -92,7 +97,7 @@ impl IoModeSelector {
     pub fn record_write(&mut self, mode: IoMode, bytes: usize, elapsed: Duration) -> Option<IoModeChange> {
         let weighted_bytes = bytes as f64 + FSYNC_COST_AS_BYTES;
         let comparison = self.comparison_for_write_size(bytes);
-        comparison.cost_samples_mut(mode).add(elapsed.as_secs_f64() / weighted_bytes);
+        comparison.record_cost(mode, elapsed.as_secs_f64() / weighted_bytes);
         if !comparison.update_preferred_mode() {
             return None;
         }
@@ -143,6 +148,7 @@ impl IoModeComparison {
             direct_write_costs: WriteCostSamples::default(),
             buffered_write_costs: WriteCostSamples::default(),
             buffered_write_cost_factor,
+            last_preferred_cost: None,
             writes_since_mode_trial: 0,
             writes_since_switch: 0,
             last_logged_mode: None,
@@ -169,6 +175,15 @@ impl IoModeComparison {
         }
         self.writes_since_mode_trial = 0;
         self.preferred_mode.other()
+    }
+
+    fn record_cost(&mut self, mode: IoMode, secs_per_byte: f64) {
+        if mode == self.preferred_mode {
+            self.last_preferred_cost = Some(secs_per_byte);
+        } else if let Some(preferred_cost) = self.last_preferred_cost.take() {
+            self.cost_samples_mut(mode.other()).add(preferred_cost);
+            self.cost_samples_mut(mode).add(secs_per_byte);
+        }
     }
 
     /// Switches the preferred I/O mode if the other mode is clearly cheaper. Returns `true` if the preferred mode has
@@ -270,6 +285,22 @@ mod tests {
                     "{direct_mb_per_sec} and {buffered_mb_per_sec} MB/s, {bytes} bytes: {ratio_to_optimal} of the best"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn bursts_of_slow_writes_do_not_select_the_slower_mode() {
+        let disk = ModelDisk { direct_mb_per_sec: 1000.0, buffered_mb_per_sec: 500.0 };
+        for burst_length in 1..=6 {
+            let (mut selector, mut buffered_writes) = (IoModeSelector::default(), 0);
+            for round in 0..20_000 {
+                let mode = selector.choose_mode(1 << 20);
+                let stall_time =
+                    Duration::from_millis(if round % 1_000 >= 1_000 - burst_length { 30 } else { 0 });
+                selector.record_write(mode, 1 << 20, disk.write_time(mode, 1 << 20) + stall_time);
+                buffered_writes += u32::from(mode == IoMode::Buffered);
+            }
+            assert!(buffered_writes < 400, "{buffered_writes} of 20000, with bursts of {burst_length}");
         }
     }
 

@@ -20,6 +20,7 @@ pub(crate) mod purged_tombstones;
 pub(crate) mod read_plan;
 pub mod response_decoder;
 pub(crate) mod response_packer;
+pub(crate) mod searched_gaps;
 pub(crate) mod stall_ends;
 pub mod subscription;
 pub(crate) mod time_filter;

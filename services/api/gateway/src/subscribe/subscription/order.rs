@@ -25,6 +25,7 @@ use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
 use crate::late_events::resolve_late_batches;
 use crate::regional_history::hide_superseded_history;
+use crate::subscribe::searched_gaps::SearchedGaps;
 
 /// How long a subscription waits for its node to apply a conversion, before the reader must try another node.
 const CONVERSION_LAG_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,6 +33,7 @@ const CONVERSION_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 /// A subscription's state for reading a stream in its order.
 pub(super) struct OrderState {
     pub reader: OrderReader,
+    pub searched_gaps: SearchedGaps,
     /// Whether a read found that this region does not yet have the events of a loaded range.
     pub region_lacks_events: bool,
     /// The lanes that this region stores only up to the middle of a segment. Once such a lane has ended, it is polled,
@@ -58,6 +60,7 @@ impl OrderState {
         let has_added_partitions = !row.past_partition_counts.is_empty();
         Some(Self {
             reader: OrderReader::new(order, delivery_order == DeliveryOrder::ByKey, has_added_partitions),
+            searched_gaps: SearchedGaps::default(),
             region_lacks_events: false,
             incomplete_lanes: BTreeSet::new(),
             unsent_warning: None,

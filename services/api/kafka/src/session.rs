@@ -15,7 +15,7 @@ use crate::backend::Caller;
 use crate::coordinator::GroupRegistry;
 use crate::coordinator::share::ConnectionSessions;
 use crate::fetch_sessions::FetchSessions;
-use crate::gap_notices::GapNotices;
+use crate::notices::Notices;
 use crate::redirects::RecentRedirects;
 use crate::stamps::Stamps;
 
@@ -28,7 +28,7 @@ pub(crate) struct Session<C: Caller> {
     recent_redirects: Arc<RecentRedirects>,
     share_sessions: Arc<ConnectionSessions<C>>,
     groups: Arc<GroupRegistry<C>>,
-    gap_notices: GapNotices,
+    notices: Notices,
     stamps: Arc<Stamps>,
     memory_guards: Mutex<Vec<Box<dyn Any + Send + Sync>>>,
 }
@@ -49,15 +49,15 @@ impl<C: Caller> Session<C> {
             recent_redirects: Arc::default(),
             share_sessions,
             groups,
-            gap_notices: GapNotices::default(),
+            notices: Notices::default(),
             stamps,
             memory_guards,
         }
     }
 
     /// Shares gap notices with the node's other connections.
-    pub fn with_gap_notices(self, gap_notices: GapNotices) -> Self {
-        Self { gap_notices, ..self }
+    pub fn with_notices(self, notices: Notices) -> Self {
+        Self { notices, ..self }
     }
 
     pub fn with_stamps(self, stamps: Stamps) -> Self {
@@ -81,7 +81,7 @@ impl<C: Caller> Session<C> {
             recent_redirects: self.recent_redirects.clone(),
             share_sessions: self.share_sessions.clone(),
             groups: self.groups.clone(),
-            gap_notices: self.gap_notices.clone(),
+            notices: self.notices.clone(),
             stamps: self.stamps.clone(),
             memory_guards: Mutex::default(),
         }
@@ -121,8 +121,8 @@ impl<C: Caller> Session<C> {
     }
 
     /// Returns the gaps that were recently reported to this client.
-    pub fn gap_notices(&self) -> GapNotices {
-        self.gap_notices.for_client(self.client_address, self.client_id.clone())
+    pub fn notices(&self) -> Notices {
+        self.notices.for_client(self.client_address, self.client_id.clone())
     }
 
     /// Returns the share sessions that close with this connection.

@@ -26,7 +26,7 @@ use crate::fetch_response::{ChunkedFetchResponse, PartitionResponse};
 use crate::fetch_sessions::{
     FetchSessions, PartitionFetchParams, PartitionKey, PartitionResponses, TopicRef,
 };
-use crate::gap_notices::GapNotices;
+use crate::notices::Notices;
 use crate::redirects::RecentRedirects;
 use crate::session::Session;
 use crate::topic::names::{self, Topic};
@@ -48,7 +48,7 @@ pub(crate) async fn fetch<C: Caller>(
         session.caller(),
         session.fetch_sessions(),
         session.recent_redirects(),
-        &session.gap_notices(),
+        &session.notices(),
         version,
         request,
     )
@@ -61,7 +61,7 @@ async fn handle_fetch<C: Caller>(
     caller: &C,
     sessions: &Mutex<FetchSessions>,
     recent_redirects: &RecentRedirects,
-    gap_notices: &GapNotices,
+    notices: &Notices,
     version: i16,
     request: FetchRequest,
 ) -> (ChunkedFetchResponse, MemoryPermits) {
@@ -81,8 +81,8 @@ async fn handle_fetch<C: Caller>(
         resolve_partitions(caller, &pending_fetch.partition_fetches),
         options.max_bytes.min(egress_limit_bytes),
     );
-    gap_notices.forget_passed_gaps(collector.fetch_offsets());
-    gap_notices.record_rewinds(collector.fetch_offsets());
+    notices.forget_passed_gaps(collector.fetch_offsets());
+    notices.record_rewinds(collector.fetch_offsets());
     if options.read_committed {
         collector.enable_read_committed();
     }
@@ -101,10 +101,10 @@ async fn handle_fetch<C: Caller>(
     collector
         .gap_resume_offsets()
         .iter()
-        .for_each(|(lane, resume_offset)| gap_notices.record_gap(*lane, *resume_offset));
+        .for_each(|(lane, resume_offset)| notices.record_gap(*lane, *resume_offset));
     if version >= FIRST_VERSION_WITH_STALL_ERRORS {
         collector.report_stalled_transactions(|lane, fetch_offset, transactions| {
-            gap_notices.record_transaction_notices(lane, fetch_offset, transactions)
+            notices.record_transaction_notices(lane, fetch_offset, transactions)
         });
     }
     let bytes_read = collector.bytes_by_stream();

@@ -53,11 +53,11 @@ impl TestClient {
     }
 
     async fn fetch(&self, request: FetchRequest) -> FetchResponse {
-        self.fetch_with(&GapNotices::default(), 12, request).await
+        self.fetch_with(&Notices::default(), 12, request).await
     }
 
     /// Returns the response as a client decodes it.
-    async fn fetch_with(&self, notices: &GapNotices, version: i16, request: FetchRequest) -> FetchResponse {
+    async fn fetch_with(&self, notices: &Notices, version: i16, request: FetchRequest) -> FetchResponse {
         let (response, _) =
             handle_fetch(&self.caller, &self.sessions, &self.redirects, notices, version, request).await;
         let mut bytes =
@@ -209,7 +209,7 @@ async fn returns_partition_errors_immediately_alongside_data() {
 async fn reports_stalled_or_skipped_transaction_once_without_losing_events() {
     use meridian_wire::v1::stalled_transaction::State;
 
-    let (client, node) = (TestClient::new(), GapNotices::default());
+    let (client, node) = (TestClient::new(), Notices::default());
     client.append(0, &["a"]);
     client.append(0, &["b"]);
     client.append(1, &["other"]);
@@ -250,7 +250,7 @@ async fn alias_has_the_offsets_of_the_local_topic() {
         assert_eq!(past_end[0].error, Some(ResponseError::OffsetOutOfRange));
         let mut request = fetch_request("", &[(0, 0)]);
         request.topics[0].topic_id = find::find_topic_in_local_catalog(&client.caller, name).unwrap().id();
-        let mut response = client.fetch_with(&GapNotices::default(), 13, request).await;
+        let mut response = client.fetch_with(&Notices::default(), 13, request).await;
         assert_eq!(decode_partition(response.responses[0].partitions.remove(0)).offsets, [0, 1]);
     }
 }
@@ -263,7 +263,7 @@ async fn resolves_topics_by_id() {
     for (id, error) in [(id, None), (uuid::Uuid::max(), Some(ResponseError::UnknownTopicId))] {
         let mut request = fetch_request("", &[(0, 0)]);
         request.topics[0].topic_id = id;
-        let mut response = client.fetch_with(&GapNotices::default(), 13, request).await;
+        let mut response = client.fetch_with(&Notices::default(), 13, request).await;
         assert_eq!(response.responses[0].topic_id, id);
         assert_eq!(decode_partition(response.responses[0].partitions.remove(0)).error, error);
     }

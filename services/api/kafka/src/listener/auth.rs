@@ -15,7 +15,7 @@ use super::error::RateLimitedErrorLog;
 use crate::backend::{Backend, Caller as _, Credentials, Peer};
 use crate::client_library::ClientLibrary;
 use crate::coordinator::GroupRegistry;
-use crate::gap_notices::GapNotices;
+use crate::notices::Notices;
 use crate::session::Session;
 
 /// State shared by all connections of a listener.
@@ -23,7 +23,7 @@ pub(super) struct Listener<B: Backend> {
     pub backend: B,
     pub settings: ListenerSettings,
     pub groups: Arc<GroupRegistry<B::Caller>>,
-    pub gap_notices: GapNotices,
+    pub notices: Notices,
     /// The memory budget for requests: a semaphore with one permit for each byte that is still available.
     pub request_memory_budget: Arc<Semaphore>,
     pub error_log: RateLimitedErrorLog,
@@ -37,7 +37,7 @@ impl<B: Backend> Listener<B> {
             backend,
             settings,
             groups,
-            gap_notices: GapNotices::default(),
+            notices: Notices::default(),
             request_memory_budget,
             error_log: RateLimitedErrorLog::default(),
         }
@@ -139,8 +139,7 @@ impl<B: Backend> ConnectionAuth<B> {
     }
 
     fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {
-        let gap_notices = self.listener.gap_notices.for_connection(self.library());
-        Session::new(caller, self.peer.address.ip(), self.listener.groups.clone())
-            .with_gap_notices(gap_notices)
+        let notices = self.listener.notices.for_connection(self.library());
+        Session::new(caller, self.peer.address.ip(), self.listener.groups.clone()).with_notices(notices)
     }
 }

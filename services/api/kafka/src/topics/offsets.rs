@@ -21,7 +21,7 @@ use meridian_wire::ApiError;
 
 use super::names::Topic;
 use super::{find, internal, join_with_concurrency_limit, time_lookup};
-use crate::gap_notices::GapNotices;
+use crate::notices::Notices;
 use crate::session::Session;
 use crate::{Caller, LaneOffsets, error_codes};
 
@@ -44,12 +44,12 @@ pub(crate) async fn list_offsets<C: Caller>(
     version: i16,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
-    build_list_offsets_response(session.caller(), &session.gap_notices(), version, request).await
+    build_list_offsets_response(session.caller(), &session.notices(), version, request).await
 }
 
 async fn build_list_offsets_response<C: Caller>(
     caller: &C,
-    gap_notices: &GapNotices,
+    notices: &Notices,
     version: i16,
     request: ListOffsetsRequest,
 ) -> ListOffsetsResponse {
@@ -57,18 +57,18 @@ async fn build_list_offsets_response<C: Caller>(
     let topics = request
         .topics
         .iter()
-        .map(|topic| list_topic_offsets(caller, gap_notices, (version, is_read_committed), topic))
+        .map(|topic| list_topic_offsets(caller, notices, (version, is_read_committed), topic))
         .collect();
     ListOffsetsResponse::default().with_topics(join_with_concurrency_limit(topics).await)
 }
 
 async fn list_topic_offsets<C: Caller>(
     caller: &C,
-    gap_notices: &GapNotices,
+    notices: &Notices,
     options: (i16, bool),
     requested_topic: &ListOffsetsTopic,
 ) -> ListOffsetsTopicResponse {
-    let result = look_up_partition_offsets(caller, gap_notices, options, requested_topic).await;
+    let result = look_up_partition_offsets(caller, notices, options, requested_topic).await;
     let partitions = result.unwrap_or_else(|error| {
         requested_topic.partitions.iter().map(|partition| error_response(partition, error)).collect()
     });
@@ -83,7 +83,7 @@ fn error_response(requested: &ListOffsetsPartition, error: ResponseError) -> Lis
 
 async fn look_up_partition_offsets<C: Caller>(
     caller: &C,
-    gap_notices: &GapNotices,
+    notices: &Notices,
     (version, is_read_committed): (i16, bool),
     requested: &ListOffsetsTopic,
 ) -> Result<Vec<ListOffsetsPartitionResponse>, ResponseError> {
@@ -112,7 +112,7 @@ async fn look_up_partition_offsets<C: Caller>(
             true => requested_partition_offsets(&topic, partition, &extents),
             false => Err(ResponseError::InvalidRequest),
         };
-        let extent = extent.map(|extent| skip_reported_gap(extent, gap_notices));
+        let extent = extent.map(|extent| skip_reported_gap(extent, notices));
         lookups.push(find_offset(caller, extent, partition.timestamp));
     }
     let result = requested.partitions.iter().zip(join_with_concurrency_limit(lookups).await).map(
@@ -169,8 +169,8 @@ fn requested_partition_offsets(
 
 /// Moves the start of `extent` past a gap that was reported to the client, so that the client's offset reset skips the
 /// gap.
-fn skip_reported_gap(extent: LaneOffsets, gap_notices: &GapNotices) -> LaneOffsets {
-    let Some(resume_offset) = gap_notices.resume_offset(extent.lane) else { return extent };
+fn skip_reported_gap(extent: LaneOffsets, notices: &Notices) -> LaneOffsets {
+    let Some(resume_offset) = notices.resume_offset(extent.lane) else { return extent };
     let start_offset = extent.start_offset.max(resume_offset.min(extent.end_offset));
     LaneOffsets {
         start_offset,
@@ -317,7 +317,7 @@ mod tests {
             .with_partitions(partitions.collect());
         let response = build_list_offsets_response(
             &backend.caller(),
-            &GapNotices::default(),
+            &Notices::default(),
             version,
             ListOffsetsRequest::default().with_topics(vec![topic]),
         )

@@ -183,7 +183,7 @@ fn restored_region_copies_the_longer_log_of_a_skipped_node() {
     wait_for_event(&cluster, "us");
 }
 
-/// Links read only from the members of a replica set, and the mirror's only member is down.
+/// Links read only from the members of a replica set, and the mirror's only member has lost the event.
 #[test]
 fn restored_region_copies_listed_frames_from_a_former_replica() {
     let runtime = new_runtime();
@@ -199,6 +199,13 @@ fn restored_region_copies_listed_frames_from_a_former_replica() {
         let _ = cluster.wait_for_stable_shards(region);
         let _ = cluster.run_cli(&["link", "pause", region, "ap"]).assert_success();
     }
+    for name in cluster.nodes_of("eu") {
+        cluster.terminate(&name);
+        let (source, snapshot) =
+            (cluster.node_dir(&name), cluster.test_file_path(&format!("{name}-snapshot")));
+        assert!(Command::new("cp").arg("-a").arg(source).arg(snapshot).status().expect("cp runs").success());
+        cluster.start_node(&name);
+    }
     cluster.terminate("us-3");
     cluster.publish("us", STREAM, &["mirrored".to_owned()], &["--text"]);
     wait_until("eu has the event", WAIT_TIMEOUT, || {
@@ -212,7 +219,13 @@ fn restored_region_copies_listed_frames_from_a_former_replica() {
     for name in ["us-1", "us-2", last_member.as_str()] {
         cluster.kill_with_sigkill(name);
     }
-    restore_from_survivors(&mut cluster, &runtime, &["us-3"]);
+    std::fs::remove_dir_all(cluster.node_dir(&last_member)).expect("the directory can be deleted");
+    std::fs::rename(
+        cluster.test_file_path(&format!("{last_member}-snapshot")),
+        cluster.node_dir(&last_member),
+    )
+    .expect("the snapshot can be moved");
+    restore_from_survivors(&mut cluster, &runtime, &["us-3", &last_member]);
     let publisher = runtime.block_on(connect_publisher(&cluster));
     let delivery =
         runtime.block_on(publisher.send(Event::new("new"))).expect("the publisher accepts the event");

@@ -316,7 +316,7 @@ fn summarise_past_incarnations(
 
 /// Lists a node's shards, or returns `None` if it does not respond. Without TLS, it tries both the node's peer and client
 /// address, because older nodes respond only on the latter.
-async fn query_node_shards(
+pub(crate) async fn query_node_shards(
     cluster: Option<ClusterUuid>,
     node: &NodeRow,
     peers: &dyn PeerChannels,

@@ -14,6 +14,7 @@ use meridian_storage::{Frame, SavedTail};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId, listed};
 use tokio::time::Instant;
 
+use crate::auto_restore::query_node_shards;
 use crate::inputs::ClusterAccess;
 use crate::log_copies::{Survey, survey_logs};
 use crate::refill::{Refill, RefillFailure};
@@ -26,8 +27,7 @@ use crate::tier_recovery::{
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A complete shard is checked again after this time, because `meridian disk salvage` may have added a tail.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// How long the links may fetch nothing of the frames that the restore entry lists. Links read only from members of a
-/// replica set, and a former member may have the only copy.
+/// Time without progress towards the frames that the restore entry lists, before each search for a former replica.
 const LINK_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The response of each node of this region, if any.
@@ -37,7 +37,7 @@ type TailsByNode = BTreeMap<NodeId, Option<NodeTails>>;
 enum LateFramesError {
     #[error("waiting for these nodes: {0}. Start or remove them")]
     Awaited(String),
-    #[error("no reachable node has all writes that the restore listed. Start the nodes that are down")]
+    #[error("the links have yet to fetch all writes that the restore lists; see `meridian link list`")]
     ListedFramesMissing,
     #[error(
         "node {0} cannot supply its file volume/{1}; if this persists, delete the file to abandon its events"
@@ -63,11 +63,11 @@ pub async fn run_late_frame_recovery(region: Region, find_tiered_hlc: TieredHlcL
         replicas.retain(|(replica, _)| {
             let current = (replica.progress().applied_seq, Instant::now());
             let last = last_progress.entry(replica.id).or_insert(current);
-            if last.0 != current.0 {
+            let is_stalled = last.0 == current.0 && last.1.elapsed() >= LINK_STALL_TIMEOUT;
+            if last.0 != current.0 || is_stalled {
                 *last = current;
             }
-            !completed_at.contains_key(&replica.id)
-                && (has_listed_frames(&region, replica) || last.1.elapsed() >= LINK_STALL_TIMEOUT)
+            !completed_at.contains_key(&replica.id) && (is_stalled || has_listed_frames(&region, replica))
         });
         let Some(cluster) = region.0.cluster.get().filter(|_| !replicas.is_empty()) else { continue };
         if !cluster.catalog.state().has_feature_level(FeatureLevel::V0_4) {
@@ -155,14 +155,17 @@ async fn complete_shard(
     find_tiered_hlc: &TieredHlcLookup,
 ) -> Result<(), LateFramesError> {
     let (shard, catalog) = (refill.replica.id, refill.cluster.catalog.state());
+    let may_store =
+        |node: NodeId| catalog.node(node).is_none_or(|row| catalog.may_store_shard(row.region, shard.no));
+    if !has_listed_frames(refill.region, refill.replica) {
+        Box::pin(check_only_former_replicas_are_ahead(refill, survey, may_store)).await?;
+    }
     if let Some(copies) = survey.copies.get(&shard) {
         Box::pin(refill.extend_past_shard(copies)).await?;
     }
     if !has_listed_frames(refill.region, refill.replica) {
         return Err(LateFramesError::ListedFramesMissing);
     }
-    let may_store =
-        |node: NodeId| catalog.node(node).is_none_or(|row| catalog.may_store_shard(row.region, shard.no));
     let tails = order_tails(shard, refill.region.0.identity.node, tails, survey, may_store)
         .map_err(|nodes| LateFramesError::Awaited(listed(nodes)))?;
     for (node, tail) in &tails {
@@ -181,6 +184,36 @@ async fn complete_shard(
     for (node, tail) in tails {
         let response = list_remote_tails(refill.region, node, Some(tail)).await;
         response.ok_or_else(|| LateFramesError::Awaited(node.to_string()))?;
+    }
+    Ok(())
+}
+
+/// Fails if a link may be able to extend the log. Links read only from the members of a replica set, and those are the
+/// better source: a former replica may have deleted frames, or belong to a diverged history.
+async fn check_only_former_replicas_are_ahead(
+    refill: &Refill<'_>,
+    survey: &Survey,
+    may_store: impl Fn(NodeId) -> bool,
+) -> Result<(), LateFramesError> {
+    let awaited: Vec<NodeId> =
+        survey.unreachable_nodes.iter().copied().filter(|node| may_store(*node)).collect();
+    if !awaited.is_empty() {
+        return Err(LateFramesError::Awaited(listed(awaited)));
+    }
+    let (shard, catalog) = (refill.replica.id, refill.cluster.catalog.state());
+    let applied_seq = refill.replica.progress().applied_seq;
+    for (node, copy) in survey.copies.get(&shard).into_iter().flatten() {
+        let Some(row) = catalog.node(*node).filter(|_| copy.committed_seq > applied_seq) else { continue };
+        let report = query_node_shards(catalog.cluster(), row, &*refill.cluster.peers, SURVEY_TIMEOUT).await;
+        let report = report.ok_or_else(|| LateFramesError::Awaited(node.to_string()))?;
+        let is_former_replica = report.shards.iter().any(|placed| {
+            (placed.origin, placed.number) == (Some(shard.origin.into()), u32::from(shard.no.0))
+                && !placed.members.is_empty()
+                && !placed.members.contains(&node.0)
+        });
+        if !is_former_replica {
+            return Err(LateFramesError::ListedFramesMissing);
+        }
     }
     Ok(())
 }

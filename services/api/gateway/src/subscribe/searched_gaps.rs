@@ -1,7 +1,8 @@
 //! Remembers the gaps that no region could fill. A reader of an ordered stream crosses a gap in many small ranges, and would
 //! otherwise ask every other region for each of them.
 //!
-//! The number of reads between searches doubles, so a region that was briefly unreachable still supplies most of a gap.
+//! The number of reads between searches doubles, so a search that fails briefly at most doubles the ranges that are
+//! reported as lost. For comparison, a reader of an ordinary stream skips a whole gap after one search.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,6 @@ use meridian_types::{Lane, Offset};
 
 struct SearchedGap {
     end: Offset,
-    lane_end: Offset,
     read_count: u64,
 }
 
@@ -20,21 +20,21 @@ pub(crate) struct SearchedGaps(BTreeMap<Lane, SearchedGap>);
 
 impl SearchedGaps {
     /// Records the result of a read at `from` that has searched the other regions.
-    pub fn record(&mut self, lane: Lane, from: Offset, batches: &[LaneBatch], lane_end: Offset) {
+    pub fn record(&mut self, lane: Lane, from: Offset, batches: &[LaneBatch]) {
         let previous = self.0.remove(&lane);
         // The outcome of a transaction can arrive at any time.
         let first = batches.first().filter(|first| first.transaction_status != TransactionStatus::Unknown);
         if let Some(end) = first.map(LaneBatch::previous_end).filter(|end| *end > from) {
             let read_count = previous.filter(|gap| gap.end == end).map_or(0, |gap| gap.read_count) + 1;
-            self.0.insert(lane, SearchedGap { end, lane_end, read_count });
+            self.0.insert(lane, SearchedGap { end, read_count });
         }
     }
 
-    /// Returns the batches and the lane's end for a read at `from`, if that is within a gap and no search is due.
-    pub fn read(&mut self, lane: Lane, from: Offset) -> Option<(Vec<LaneBatch>, Offset)> {
+    /// Returns the end of the gap that contains `from`, unless a search is due.
+    pub fn read(&mut self, lane: Lane, from: Offset) -> Option<Offset> {
         let gap = self.0.get_mut(&lane).filter(|gap| from < gap.end && !gap.read_count.is_power_of_two())?;
         gap.read_count += 1;
-        Some((vec![LaneBatch::gap_before(gap.end)], gap.lane_end))
+        Some(gap.end)
     }
 }
 
@@ -50,10 +50,10 @@ mod tests {
         let (mut gaps, mut searched) = (SearchedGaps::default(), Vec::new());
         for from in 0..=20 {
             match gaps.read(lane, Offset(from)) {
-                Some(read) => assert_eq!(read, (vec![LaneBatch::gap_before(Offset(20))], Offset(30))),
+                Some(end) => assert_eq!(end, Offset(20)),
                 None => {
                     searched.push(from);
-                    gaps.record(lane, Offset(from), std::slice::from_ref(first), Offset(30));
+                    gaps.record(lane, Offset(from), std::slice::from_ref(first));
                 }
             }
         }

@@ -490,11 +490,10 @@ impl Subscription {
             holds_memory_permit: false,
         };
         let mut gap = self.gaps_read_remotely.remove(&lane);
-        let searched_gap =
-            self.order_state.as_mut().and_then(|state| state.searched_gaps.read(lane, from_offset));
+        let searched_gap = self.searched_gaps(due_read).and_then(|gaps| gaps.read(lane, from_offset));
         let searches_regions = searched_gap.is_none() && reader.remote_ranges_cache.is_some();
         let read_result = match searched_gap {
-            Some((batches, end)) => Ok(Ok(Some((batches, end, BytePermit::default())))),
+            Some(end) => Ok(Ok(Some((vec![LaneBatch::gap_before(end)], end, BytePermit::default())))),
             None => self.with_keepalive(out, unless_waiting_for_bucket(pin!(reader.read(&mut gap)))).await?,
         };
         let read_result = match read_result {
@@ -534,10 +533,10 @@ impl Subscription {
                     self.plan.requeue_lane(lane);
                     return Ok(None);
                 }
-                if let Some(state) = &mut self.order_state {
-                    if searches_regions {
-                        state.searched_gaps.record(lane, from_offset, &stored, end);
-                    }
+                if searches_regions && let Some(gaps) = self.searched_gaps(due_read) {
+                    gaps.record(lane, from_offset, &stored);
+                }
+                if self.order_state.is_some() {
                     let Some(span_end) =
                         Box::pin(self.restrict_to_order(lane, &mut stored, end, limit)).await?
                     else {

@@ -25,6 +25,7 @@ use super::{DeliveryOrder, Subscription};
 use crate::gateway::Gateway;
 use crate::late_events::resolve_late_batches;
 use crate::regional_history::hide_superseded_history;
+use crate::subscribe::read_plan::PlannedRead;
 use crate::subscribe::searched_gaps::SearchedGaps;
 
 /// How long a subscription waits for its node to apply a conversion, before the reader must try another node.
@@ -33,7 +34,7 @@ const CONVERSION_LAG_TIMEOUT: Duration = Duration::from_secs(2);
 /// A subscription's state for reading a stream in its order.
 pub(super) struct OrderState {
     pub reader: OrderReader,
-    pub searched_gaps: SearchedGaps,
+    searched_gaps: SearchedGaps,
     /// Whether a read found that this region does not yet have the events of a loaded range.
     pub region_lacks_events: bool,
     /// The lanes that this region stores only up to the middle of a segment. Once such a lane has ended, it is polled,
@@ -98,6 +99,13 @@ impl OrderState {
 impl Subscription {
     pub(super) fn order(&self) -> Option<&StreamOrder> {
         self.order_state.as_ref().map(|state| &state.reader.order)
+    }
+
+    /// Returns `None` unless cuts order the read. A home stream has few ranges, and needs the lane's end from every read.
+    pub(super) fn searched_gaps(&mut self, read: PlannedRead) -> Option<&mut SearchedGaps> {
+        let state = self.order_state.as_mut()?;
+        state.reader.order.cuts_at(read.lane, read.from_offset)?;
+        Some(&mut state.searched_gaps)
     }
 
     pub(super) fn current_span(&self) -> Option<Span> {

@@ -55,7 +55,7 @@ impl<C: Caller> Session<C> {
         }
     }
 
-    /// Shares gap notices with the node's other connections.
+    /// Shares notices with the node's other connections.
     pub fn with_notices(self, notices: Notices) -> Self {
         Self { notices, ..self }
     }
@@ -120,7 +120,7 @@ impl<C: Caller> Session<C> {
         &self.recent_redirects
     }
 
-    /// Returns the gaps that were recently reported to this client.
+    /// Returns the record of the gaps and transactions that were reported to this client.
     pub fn notices(&self) -> Notices {
         self.notices.for_client(self.client_address, self.client_id.clone())
     }

@@ -78,7 +78,12 @@ impl LanePlacer {
             // A hole before the gap is no loss.
             self.place_marker_before(gap.start, self.last_hlc + 1);
             self.last_hlc += 2;
-            let (offset, hlc) = (gap.end.min(limit).0 - 1, self.last_hlc);
+            // An ordered stream reports a gap in many parts. Readers ask the other regions about each marker.
+            let mut end = gap.end;
+            while let Some(next) = self.gaps.pop_front_if(|next| next.start == end && end < limit) {
+                (end, self.last_hlc) = (next.end, self.last_hlc + 2);
+            }
+            let (offset, hlc) = (end.min(limit).0 - 1, self.last_hlc);
             self.place(v1::PlacedBatch { offset, hlc, batch: Bytes::new(), ends_gap: true }, 0);
         }
     }
@@ -166,9 +171,11 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_marked_apart_from_holes() {
+    fn adjacent_gaps_get_one_marker_apart_from_holes() {
         let mut placer = LanePlacer::new(Some(Offset(5)), Offset::ZERO);
-        placer.gaps.extend([(0, 5), (8, 9), (20, 40)].map(|(first, next)| Offset(first)..Offset(next)));
+        placer.gaps.extend(
+            [(0, 5), (8, 9), (20, 22), (22, 25), (25, 40)].map(|(first, next)| Offset(first)..Offset(next)),
+        );
         placer.finish(Offset(30));
         let markers: Vec<_> =
             placer.pending_calls[0].batches.iter().map(|batch| (batch.offset, batch.ends_gap)).collect();

@@ -167,11 +167,11 @@ fn requested_partition_offsets(
         .map_or_else(|| offsets_for_lane(lane, extents), Err)
 }
 
-/// Moves the start of `extent` past a gap that was reported to the client, so that the client's offset reset skips the
-/// gap.
+/// Moves the start of `extent` to the end of a gap that was reported to the client, so that the client's offset reset
+/// skips exactly the gap. This lowers the start if another region retains older events than this one.
 fn skip_reported_gap(extent: LaneOffsets, notices: &Notices) -> LaneOffsets {
     let Some(resume_offset) = notices.resume_offset(extent.lane) else { return extent };
-    let start_offset = extent.start_offset.max(resume_offset.min(extent.end_offset));
+    let start_offset = resume_offset.min(extent.end_offset);
     LaneOffsets {
         start_offset,
         offset_at_time: extent.offset_at_time.map(|offset| offset.max(start_offset)),
@@ -367,6 +367,20 @@ mod tests {
         backend.trim(lane, Offset(2));
         assert_eq!(query_offsets(&backend, 4, "orders", &[(0, EARLIEST_TIMESTAMP)]).await, [(0, 2, -1, 1)]);
         assert_eq!(query_offsets(&backend, 4, "orders", &[(0, 0)]).await, [(0, 2, 3, 1)]);
+    }
+
+    #[tokio::test]
+    async fn reset_resumes_at_the_end_of_the_reported_gap() {
+        let (backend, notices) = (FakeBackend::default(), Notices::default());
+        let stream = backend.create_stream("orders", 1).id;
+        let lane = Lane { stream, partition: Partition(0), origin: LOCAL_ORIGIN };
+        backend.append(lane, build_batch(&["a", "b", "c", "d"])).unwrap();
+        backend.trim(lane, Offset(2));
+        let (_, extents) = topic_and_lane_offsets(&backend.caller(), "orders", None, true).await.unwrap();
+        for (gap_end, expected_start) in [(1, 1), (3, 3), (9, 4)] {
+            notices.record_gap(lane, Offset(gap_end));
+            assert_eq!(skip_reported_gap(extents[&lane], &notices).start_offset, Offset(expected_start));
+        }
     }
 
     #[test]

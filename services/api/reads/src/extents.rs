@@ -267,7 +267,7 @@ async fn look_up_time_in_other_copies(
     let shards: BTreeSet<ShardId> = extents.iter().filter_map(|extent| reads.shard_of(extent.lane)).collect();
     let (shards, region) = (Vec::from_iter(shards), reads.shard_host().local_origin().region);
     let mut nodes = reads.nodes_in(|other| other != region);
-    nodes.retain(|node| !reads.unreachable_nodes().contains(*node));
+    nodes.retain(|node| !reads.unreachable_nodes().is_skipped(*node));
     let mut pending: Vec<&mut StoredLaneExtent> = extents.iter_mut().collect();
     while !pending.is_empty() {
         let Some(node) = nodes.pop() else { return false };

@@ -1,7 +1,7 @@
 //! Finds which other regions can supply the events that this region deleted early or never received, and at which
 //! offsets.
 //!
-//! Nodes that were recently unreachable are skipped, so that they do not delay readers.
+//! An unreachable node is skipped until it responds again, so that it does not delay readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -151,7 +151,7 @@ impl ReadRouter {
         (ranges, silent)
     }
 
-    /// Returns `None` if the node of another region fails, or has failed recently.
+    /// Returns `None` if the node of another region fails, or is skipped.
     async fn query_extents(
         &self,
         node: NodeId,
@@ -159,7 +159,7 @@ impl ReadRouter {
         shards: &[ShardId],
         since: Option<Timestamp>,
     ) -> Option<(Vec<StoredLaneExtent>, v1::ReadExtentsResponse)> {
-        if self.unreachable_nodes().contains(node) {
+        if self.unreachable_nodes().is_skipped(node) {
             return None;
         }
         let mut response = self.peers().lane_extents(node, stream, shards, since.map(|since| since.0)).await;
@@ -172,7 +172,7 @@ impl ReadRouter {
         }
         let answer = response.ok().and_then(|response| Some((extents_from_wire(&response).ok()?, response)));
         if answer.is_none() {
-            self.unreachable_nodes().add(node);
+            self.skip_node_until_it_responds(node, stream, shards.to_vec());
         }
         answer
     }

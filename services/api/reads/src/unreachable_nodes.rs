@@ -3,31 +3,109 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use meridian_types::NodeId;
-use parking_lot::Mutex;
+use meridian_types::{NodeId, ShardId, StreamId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-/// An unreachable node is skipped for this long.
-const UNREACHABLE_NODE_SKIP_DURATION: Duration = Duration::from_secs(60);
+use crate::reads::ReadRouter;
 
-/// Nodes of other regions that failed to respond, with the time of the failure.
+/// The longest time for which a node is skipped after a failure.
+const MAX_SKIP_DURATION: Duration = Duration::from_secs(45);
+/// How long a failure is remembered. This outlasts the cached result of the last search that skipped the node.
+const FAILURE_TTL: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+
+struct Failure {
+    at: Instant,
+    has_responded_since: bool,
+}
+
+impl Failure {
+    fn skips_node(&self) -> bool {
+        !self.has_responded_since && self.at.elapsed() < MAX_SKIP_DURATION
+    }
+}
+
+/// Nodes of other regions that failed to respond.
 #[derive(Default)]
 pub struct UnreachableNodes {
-    failed_at: Mutex<HashMap<NodeId, Instant>>,
+    failures: Mutex<HashMap<NodeId, Failure>>,
     /// Nodes that a backup restore found to be down. A task probes each one, and removes it as soon as it responds.
     pub down_during_restore: Mutex<BTreeSet<NodeId>>,
 }
 
 impl UnreachableNodes {
-    /// Marks a node as unreachable.
-    pub fn add(&self, node: NodeId) {
-        self.failed_at.lock().insert(node, Instant::now());
+    /// Whether the node has failed within `FAILURE_TTL`. A recent search may then lack its events, even if it is back.
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.recent_failures().contains_key(&node)
     }
 
-    /// Whether the node failed to respond within the last `UNREACHABLE_NODE_SKIP_DURATION`.
-    pub fn contains(&self, node: NodeId) -> bool {
-        let mut nodes = self.failed_at.lock();
-        nodes.retain(|_, failed_at| failed_at.elapsed() < UNREACHABLE_NODE_SKIP_DURATION);
-        nodes.contains_key(&node)
+    /// Whether queries should omit the node.
+    pub(crate) fn is_skipped(&self, node: NodeId) -> bool {
+        self.recent_failures().get(&node).is_some_and(Failure::skips_node)
+    }
+
+    /// Returns whether the node was not skipped before.
+    fn record_failure(&self, node: NodeId) -> bool {
+        let failure = Failure { at: Instant::now(), has_responded_since: false };
+        self.recent_failures().insert(node, failure).is_none_or(|previous| !previous.skips_node())
+    }
+
+    fn record_response(&self, node: NodeId) {
+        self.recent_failures().entry(node).and_modify(|failure| failure.has_responded_since = true);
+    }
+
+    fn recent_failures(&self) -> MutexGuard<'_, HashMap<NodeId, Failure>> {
+        let mut failures = self.failures.lock();
+        failures.retain(|_, failure| failure.at.elapsed() < FAILURE_TTL);
+        failures
+    }
+}
+
+impl ReadRouter {
+    /// Skips a node whose query for extents has failed, until the query succeeds in the background. Readers would otherwise
+    /// be told of gaps that the node can fill again.
+    pub(crate) fn skip_node_until_it_responds(&self, node: NodeId, stream: StreamId, shards: Vec<ShardId>) {
+        if !self.unreachable_nodes().record_failure(node) {
+            return;
+        }
+        let reads = self.clone();
+        tokio::spawn(async move {
+            let probe = async {
+                loop {
+                    tokio::time::sleep(PROBE_INTERVAL).await;
+                    if reads.peers().lane_extents(node, stream, &shards, None).await.is_ok() {
+                        return reads.unreachable_nodes().record_response(node);
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = reads.wait_until_draining() => {}
+                _ = tokio::time::timeout(MAX_SKIP_DURATION, probe) => {}
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn responding_node_is_queried_again_but_its_failure_is_remembered() {
+        let (nodes, node) = (UnreachableNodes::default(), NodeId(1));
+        let state = || (nodes.is_skipped(node), nodes.contains(node));
+        assert!(nodes.record_failure(node));
+        assert!(!nodes.record_failure(node), "one probe is enough");
+        assert_eq!(state(), (true, true));
+        nodes.record_response(node);
+        assert_eq!(state(), (false, true));
+        assert!(nodes.record_failure(node));
+        assert_eq!(state(), (true, true));
+        tokio::time::advance(MAX_SKIP_DURATION).await;
+        assert_eq!(state(), (false, true));
+        tokio::time::advance(FAILURE_TTL).await;
+        assert_eq!(state(), (false, false));
     }
 }

@@ -17,6 +17,8 @@ use serde_json::Value;
 const ARCHIVED_STREAM: &str = "kept";
 const EXPIRED_STREAM: &str = "gone";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Well below the minute for which a node remembers another's failure.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Retention per lane. Smaller than the final batch of events, so that all earlier events are deleted.
 const RETENTION_BYTES: u64 = 20 << 10;
 /// Number of events published before region `eu` goes down.
@@ -282,6 +284,10 @@ fn gap_closes_when_region_with_events_returns() {
     assert_eq!(list_gaps(&cluster)[0]["unasked"], serde_json::json!(["ap"]));
 
     cluster.start_node("ap");
+    wait_until("readers in eu get the events from ap", RETURN_TIMEOUT, || {
+        let (_, gaps) = read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM);
+        if gaps.is_empty() { Ok(()) } else { Err(format!("{gaps:?}")) }
+    });
     wait_until("eu knows that ap has them", WAIT_TIMEOUT, || {
         let gaps = list_gaps(&cluster);
         if gaps[0]["held_by"] == serde_json::json!(["ap"]) { Ok(()) } else { Err(format!("{gaps:?}")) }
@@ -292,4 +298,12 @@ fn gap_closes_when_region_with_events_returns() {
     );
     let (_, metrics) = get(cluster.admin_url("eu"), "/metrics").expect("metrics");
     assert!(metrics.lines().any(|line| line == "meridian_gap_events{region=\"eu\"} 0"), "{metrics}");
+
+    // The backup has events that eu lacks, which is no difference.
+    let backup = cluster.node_dir("eu").with_file_name("backup");
+    let backup = backup.to_str().expect("UTF-8");
+    let _ = cluster.run_cli(&["backup", "create", backup, "--region", "eu"]).assert_success();
+    let _ = cluster
+        .run_cli(&["backup", "verify", backup, "--against-cluster", "--region", "eu"])
+        .assert_success();
 }

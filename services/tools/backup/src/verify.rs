@@ -1,11 +1,12 @@
 //! Verifies that a backup is intact, and optionally that the cluster stores the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use meridian_sdk::{Client, LaneRange, SdkError, v1};
-use meridian_types::{Offset, RegionId, StreamId};
+use meridian_types::{Lane, Offset, RegionId, StreamId};
 
 use crate::archive::Archive;
 use crate::clients::tenant_client;
@@ -210,8 +211,13 @@ impl LiveCluster {
         let stored_ranges = lane_extents.into_iter().map(|extent| {
             (extent.lane.into(), (extent.start.max(horizon.compact_before(extent.lane.into())), extent.end))
         });
+        let gaps = client.admin().list_gaps().await?.into_iter().filter_map(|gap| {
+            let lane = Lane::try_from(gap.lane.as_ref()?).ok().filter(|lane| lane.stream == entry.id)?;
+            Some((lane.into(), Offset(gap.first)..Offset(gap.next)))
+        });
         Ok(RangeHasher {
             stored_ranges: stored_ranges.collect(),
+            gaps: gaps.collect(),
             survivors,
             is_home_stream: entry.is_home_stream(),
             hashed_ranges: Vec::new(),
@@ -250,8 +256,9 @@ impl LiveCluster {
         let digests = client.admin().batch_digests(name, &ranges, &|_| {}).await;
         for (hashed_range, digest) in range_hasher.hashed_ranges.into_iter().zip(digests) {
             let lane = self.describe_lane(hashed_range.lane);
+            let last_offset = hashed_range.end_offset.0 - 1;
             let range_description =
-                format!("offsets {} to {} of {lane}", hashed_range.first_offset, hashed_range.end_offset);
+                format!("offsets {} to {last_offset} of {lane}", hashed_range.first_offset);
             match digest {
                 Ok(digest) if digest.blake3 == *hashed_range.hasher.finalize().as_bytes() => {
                     matched_events += digest.events
@@ -295,6 +302,8 @@ impl LiveCluster {
 struct RangeHasher {
     /// The uncompacted offset range that the region stores of each lane.
     stored_ranges: HashMap<LaneKey, (Offset, Offset)>,
+    /// The offsets that the region lacks. The backup may have fetched them from another region.
+    gaps: Vec<(LaneKey, Range<Offset>)>,
     survivors: SurvivorComparison,
     is_home_stream: bool,
     hashed_ranges: Vec<HashedRange>,
@@ -314,6 +323,7 @@ impl RangeHasher {
     fn add(&mut self, batch: &PackedBatch) {
         let (lane, base) = (batch.lane, batch.base_offset);
         if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base))
+            || self.gaps.iter().any(|(gap_lane, offsets)| *gap_lane == lane && offsets.contains(&base))
             || (self.is_home_stream && has_late_event_header(batch))
         {
             return;

@@ -29,8 +29,9 @@ use crate::tiered_cuts::{first_untiered_index, is_needed_from_bucket};
 pub(crate) const CUTS_PER_READ: u64 = 64;
 const MAX_CACHE_BYTES: usize = 1 << 20;
 const MIN_CACHED_CUTS: usize = 2 * CUTS_PER_READ as usize;
-/// How long the cut log remembers that no reachable region has the cuts before some index.
-const FIRST_AVAILABLE_INDEX_TTL: Duration = Duration::from_secs(30);
+/// How long the cut log remembers that no reachable region has the cuts before some index. Readers get a gap for
+/// this long after a region that has them returns.
+const FIRST_AVAILABLE_INDEX_TTL: Duration = Duration::from_secs(5);
 
 /// A decided cut.
 #[derive(Clone, Debug)]

@@ -75,11 +75,15 @@ run_ruff "$example" "${example_files[@]}"
 MYPYPATH=$stubs run_mypy "$example" "${example_files[@]}"
 
 # Tests need no type annotations.
-sources=()
+sources=() module_sources=()
 for file in "${other_files[@]}"; do
-    [[ ${file##*/} == test_* ]] || sources+=("$file")
+    [[ ${file##*/} != test_* ]] || continue
+    sources+=("$file")
+    [[ $file != "$root"/terraform/modules/* ]] || module_sources+=("$file")
 done
 run_ruff infra "${other_files[@]}"
 run_mypy infra "${sources[@]}"
+# The Terraform modules also support Debian's Python 3.11.
+run_mypy infra --python-version 3.11 "${module_sources[@]}"
 
 exit "$status"

@@ -18,7 +18,7 @@ infra/package/tools.sh ip=iproute2 || skip 'cannot install iproute2'
 WEED=$(infra/object-store/fetch.sh) || skip 'cannot install SeaweedFS'
 client=$(sed -n 's/^confluent-kafka.*==/confluent-kafka==/p' services/api/kafka/clients/python/requirements.txt)
 venv=${MERIDIAN_BUILD:-$HOME/.cache/meridian}/tiering-python
-[[ -x $venv/bin/pip ]] || python3 -m venv "$venv"
+"$venv/bin/python" -c 'import pip, sys; assert sys.version_info >= (3, 14)' 2>/dev/null || python3 -m venv --clear "$venv"
 "$venv/bin/pip" install --quiet --disable-pip-version-check "$client" || skip "cannot install $client"
 
 cd chaos

@@ -8,12 +8,9 @@ import time
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from . import api
 from .api import Object
-
-T = TypeVar("T")
 
 API_VERSION = "meridian.dev/v1alpha1"
 VERSION = tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["package"]["version"]
@@ -24,14 +21,14 @@ ARBITRARY_USER = {"runAsUser": 1000680000, "runAsGroup": 0, "fsGroup": 100068000
 WAIT_TIMEOUT_SECONDS = 300
 POLL_INTERVAL_SECONDS = 0.5
 
-SCENARIOS: dict[str, Callable[["Namespace"], None]] = {}
+SCENARIOS: dict[str, Callable[[Namespace], None]] = {}
 
 
 class Failure(Exception):
     pass
 
 
-def scenario(function: Callable[["Namespace"], None]) -> Callable[["Namespace"], None]:
+def scenario(function: Callable[[Namespace], None]) -> Callable[[Namespace], None]:
     """Registers a scenario. It gets a new namespace, and the operator is running."""
     SCENARIOS[function.__name__.replace("_", "-")] = function
     return function
@@ -46,7 +43,7 @@ def check(condition: object, message: str) -> None:
         raise Failure(message)
 
 
-def wait(goal: str, probe: Callable[[], T | None], timeout: float = WAIT_TIMEOUT_SECONDS) -> T:
+def wait[T](goal: str, probe: Callable[[], T | None], timeout: float = WAIT_TIMEOUT_SECONDS) -> T:
     """Polls until `probe` returns a true value, and returns that value. `goal` completes "waiting until …"."""
     log(f"waiting until {goal}")
     deadline = time.monotonic() + timeout
@@ -127,7 +124,7 @@ class Namespace:
 
     The scenario's runner deletes it, and the tenants that were created through it."""
 
-    created: list["Namespace"] = []
+    created: list[Namespace] = []
 
     def __init__(self, name: str, random_suffix: bool = True) -> None:
         self.name = f"{name}-{secrets.token_hex(2)}" if random_suffix else name

@@ -23,13 +23,13 @@ class Record:
     deferrals: int = 0
     """Number of rotations that have had no time for the step since its last pass."""
 
-    def after(self, result: Result, commit: str, now: float, allow_skips: bool = True) -> "Record":
+    def after(self, result: Result, commit: str, now: float, allow_skips: bool = True) -> Record:
         if succeeded([result], allow_skips=False):
             return Record(commit, now, result.seconds, result.cpu_seconds)
         failed = result.outcome is Outcome.FAILED or (bool(result.skips) and not allow_skips)
         return replace(self, failed=self.failed or failed)
 
-    def deferred(self) -> "Record":
+    def deferred(self) -> Record:
         return replace(self, deferrals=self.deferrals + 1)
 
     def describe(self) -> str:
@@ -45,7 +45,7 @@ def read_record(file: Path) -> Record:
     """A missing or damaged record counts as no pass, which only makes the step run sooner."""
     try:
         return Record(**json.loads(file.read_text()))
-    except (FileNotFoundError, TypeError, ValueError):
+    except FileNotFoundError, TypeError, ValueError:
         return Record()
 
 

@@ -19,7 +19,7 @@ class Step:
     """Bash, run in the repository root."""
     covers: Sequence[str] = ()
     """Patterns of the files whose change makes `make check` run this step, or gives a scenario priority."""
-    needs: Sequence["Step"] = ()
+    needs: Sequence[Step] = ()
     """Steps that must pass first. They are added to the run."""
     after: Sequence[str] = ()
     """Names of earlier steps that must end first if they are part of the run."""

@@ -4,7 +4,6 @@ import time
 import traceback
 from collections.abc import Collection
 from pathlib import Path
-from typing import TypeVar
 
 from botocore.exceptions import ClientError
 
@@ -14,10 +13,8 @@ from .inventory import Location, private_names
 from .machine import Machine
 from .support import WORK, replace_file
 
-Resource = TypeVar("Resource", Machine, Disk, Proxy)
 
-
-def close_others(resources: dict[str, Resource], wanted: Collection[str]) -> None:
+def close_others[Resource: (Machine, Disk, Proxy)](resources: dict[str, Resource], wanted: Collection[str]) -> None:
     for key in set(resources) - set(wanted):
         resources.pop(key).close()
 
@@ -70,7 +67,7 @@ class Runner:
                 self.locations[marker.name] = Location(marker.name)
             if changed:
                 self.converge()
-        except (ClientError, KeyError):
+        except ClientError, KeyError:
             # Terraform deleted a resource between two reads.
             traceback.print_exc()
             for marker in changed:

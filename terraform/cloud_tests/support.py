@@ -6,12 +6,11 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import boto3
 
 Json = dict[str, Any]
-T = TypeVar("T")
 
 WORK = Path(os.environ["CLOUD_WORK"])
 TOOLS = Path(os.environ["CLOUD_TOOLS"])
@@ -36,7 +35,7 @@ def run(*command: object, stdin: str = "") -> str:
     return result.stdout
 
 
-def wait_until(description: str, probe: Callable[[], T | None], seconds: float = 180) -> T:
+def wait_until[T](description: str, probe: Callable[[], T | None], seconds: float = 180) -> T:
     deadline = time.monotonic() + seconds
     while not (result := probe()):
         if time.monotonic() > deadline:

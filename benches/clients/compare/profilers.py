@@ -11,7 +11,7 @@ from pathlib import Path
 
 from .workload import BenchmarkError
 
-PY_SPY = "py-spy==0.4.1"
+PY_SPY = "py-spy==0.4.4"
 REPORTED_FUNCTIONS = 20
 
 Sample = tuple[Sequence[str], int]

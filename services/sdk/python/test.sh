@@ -9,8 +9,8 @@ cd "$(dirname "$0")"
 bench=$(cd ../../../benches/clients/python && pwd)
 interpreter=${PYTHON:-python3}
 
-if ! version=$("$interpreter" -c 'import ensurepip, sys; assert sys.version_info >= (3, 10); print(sys.version)' 2>/dev/null); then
-    echo 'SKIPPED: the Python client: this machine has no Python 3.10 or later with venv'
+if ! version=$("$interpreter" -c 'import ensurepip, sys; assert sys.version_info >= (3, 14); print(sys.version)' 2>/dev/null); then
+    echo 'SKIPPED: the Python client: this machine has no Python 3.14 or later with venv'
     [[ $command == test || $command == lint || $command == install || $command == agent ]]
     exit
 fi

@@ -12,7 +12,7 @@ skip() {
 }
 infra/package/tools.sh curl=curl || skip 'cannot install curl'
 venv=${MERIDIAN_BUILD:-$HOME/.cache/meridian}/http-clients-venv
-[[ -x $venv/bin/pip ]] || python3 -m venv "$venv"
+"$venv/bin/python" -c 'import pip, sys; assert sys.version_info >= (3, 14)' 2>/dev/null || python3 -m venv --clear "$venv"
 "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$tests/requirements.txt" || skip 'cannot install the Python packages'
 
 folder=$(mktemp -d)

@@ -21,7 +21,7 @@ class Position(NamedTuple):
     offset: int
 
     @staticmethod
-    def of(report: Json) -> "Position":
+    def of(report: Json) -> Position:
         return Position(report["region"], report["partition"], int(report["offset"]))
 
     @property
@@ -40,7 +40,7 @@ class Event:
     tries: int = 0
 
     @staticmethod
-    def of(report: Json) -> "Event":
+    def of(report: Json) -> Event:
         key = None if report["key"] is None else bytes.fromhex(report["key"]).decode()
         number = int(bytes.fromhex(report["value"]))
         return Event(number, Position.of(report), key, report.get("may_be_repeated", False), report.get("tries", 0))

@@ -30,7 +30,7 @@ class Process:
     @staticmethod
     async def start(
         command: Sequence[str], log: Path, *, pipe_stdout: bool = False, variables: Mapping[str, str] | None = None
-    ) -> "Process":
+    ) -> Process:
         with log.open("ab") as file:
             child = await asyncio.create_subprocess_exec(
                 *command,
@@ -61,7 +61,7 @@ async def output_of(command: Sequence[str], timeout: float = COMMAND_TIMEOUT) ->
     )
     try:
         stdout, stderr = await asyncio.wait_for(child.communicate(), timeout)
-    except asyncio.TimeoutError:  # noqa: UP041 - Python 3.10 has a separate class.
+    except TimeoutError:
         raise Failure(f"`{' '.join(command)}` did not end within {timeout} s") from None
     finally:
         await Process(child).kill()

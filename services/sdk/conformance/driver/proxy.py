@@ -54,7 +54,7 @@ class Proxy:
     async def accept_tunnel(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> bool:
         try:
             head = await requests.readuntil(b"\r\n\r\n")
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             return False
         if not head.startswith(b"CONNECT ") or b"Basic " + base64.b64encode(TUNNEL_CREDENTIALS.encode()) not in head:
             client.write(b"HTTP/1.1 407 Proxy Authentication Required\r\nContent-Length: 0\r\n\r\n")

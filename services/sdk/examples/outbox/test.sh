@@ -11,8 +11,8 @@ skip() {
     exit 0
 }
 
-python3 -c 'import ensurepip, sys; assert sys.version_info >= (3, 10)' 2>/dev/null ||
-    skip 'this machine has no Python 3.10 or later with venv'
+python3 -c 'import ensurepip, sys; assert sys.version_info >= (3, 14)' 2>/dev/null ||
+    skip 'this machine has no Python 3.14 or later with venv'
 requirements=$(cat requirements.txt ../../python/pyproject.toml)
 if [[ "$(cat "$venv/installed" 2>/dev/null)" != "$requirements" ]]; then
     python3 -m venv --clear "$venv"

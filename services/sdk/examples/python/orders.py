@@ -9,7 +9,6 @@ import sys
 import time
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from queue import SimpleQueue
-from typing import Optional
 
 import grpc
 
@@ -74,7 +73,7 @@ def read(events: EventServiceStub, cursor: bytes) -> bytes:
         start.cursor = cursor
     else:
         start.earliest.SetInParent()
-    requests: SimpleQueue[Optional[SubscribeRequest]] = SimpleQueue()
+    requests: SimpleQueue[SubscribeRequest | None] = SimpleQueue()
     requests.put(SubscribeRequest(start=start))
     try:
         for response in events.Subscribe(iter(requests.get, None)):

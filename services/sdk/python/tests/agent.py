@@ -8,7 +8,7 @@ import os
 import sys
 import threading
 from contextlib import AsyncExitStack, suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from functools import partial
 
 from meridian_sdk import AsyncClient, PublishError, Reject
@@ -29,7 +29,7 @@ def to_hex(data):
 
 
 def to_time(milliseconds):
-    return None if milliseconds is None else datetime.fromtimestamp(milliseconds / 1000, timezone.utc)
+    return None if milliseconds is None else datetime.fromtimestamp(milliseconds / 1000, UTC)
 
 
 def position(place):

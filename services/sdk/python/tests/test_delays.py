@@ -1,6 +1,6 @@
 """Tests events with a delivery time against the in-memory cluster."""
 
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta, timezone
 
 import pytest
 from support import values
@@ -9,7 +9,7 @@ from meridian_sdk import PublishError, Reason, proto
 
 
 def after(**duration):
-    return datetime.now(timezone.utc) + timedelta(**duration)
+    return datetime.now(UTC) + timedelta(**duration)
 
 
 def test_time_replaces_the_header_and_is_rounded_up(fake, client):

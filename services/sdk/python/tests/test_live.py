@@ -6,7 +6,7 @@ import socket
 import sys
 import threading
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from itertools import islice
 
 import pytest
@@ -85,7 +85,7 @@ def test_large_events_with_each_codec_and_a_small_buffer(live):
 
 def test_filters_by_time_and_by_key(live):
     live.create_stream("filters")
-    now = datetime.now(timezone.utc).replace(microsecond=0)
+    now = datetime.now(UTC).replace(microsecond=0)
     with live.publisher("filters") as publisher:
         for delta in (0, -2000, 1):
             publisher.send(str(delta), key="k", timestamp_ms=int(now.timestamp()) * 1000 + delta)

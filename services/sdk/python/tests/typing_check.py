@@ -1,6 +1,6 @@
 """mypy checks that an application sees these types. This file is never run."""
 
-from typing_extensions import assert_type
+from typing import assert_type
 
 from meridian_sdk import Ack, AsyncClient, Client, Event, Protobuf, proto
 

@@ -77,14 +77,12 @@ METHODS = {{
 }}
 '''
 STUB = """from collections.abc import Iterable, Mapping, MutableMapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer, RepeatedScalarFieldContainer
 from google.protobuf.message import Message
 
-_R = TypeVar("_R", bound=Message)
-
-class _Request(Message, Generic[_R]): ...
+class _Request[R: Message](Message): ...
 
 METHODS: dict[type[Any], tuple[str, type[Any]]]
 """

@@ -10,8 +10,6 @@ policy. At OFFSET_OUT_OF_RANGE it prints `out of range` and stays connected. Its
 In the other libraries, `committed` makes a new group start at the beginning.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """A librdkafka producer or group consumer. applications.py describes its arguments and output."""
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

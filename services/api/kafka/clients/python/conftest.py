@@ -1,7 +1,5 @@
 """Fixtures that run Kafka's Java programs, and that control the failover tests' cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

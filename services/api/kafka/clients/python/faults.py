@@ -4,8 +4,6 @@
 each peer port. An isolated region remains reachable for clients.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

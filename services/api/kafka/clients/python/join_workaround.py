@@ -3,8 +3,6 @@
 See "Client defects" in docs/internals/kafka-clients.md. chaos/released/test.sh also uses this file.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import kafka.errors

@@ -1,7 +1,5 @@
 """A common interface to kafka-python and librdkafka (confluent-kafka), so that each test runs with both."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Starts Kafka's Java programs from the jars in $KAFKA_JARS, and waits for their effects."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

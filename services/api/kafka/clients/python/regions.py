@@ -1,7 +1,5 @@
 """Controls the failover tests' cluster, whose three regions have one node each, and reads and writes its topics."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -136,7 +134,7 @@ def publish_keyed(region: str, topic: str, events: Iterable[tuple[str, str]]) ->
 
 def publish(region: str, topic: str, values: list[str]) -> list[str]:
     """Publishes and returns `values`. Each is its own key."""
-    publish_keyed(region, topic, zip(values, values))
+    publish_keyed(region, topic, zip(values, values, strict=True))
     return values
 
 

@@ -4,8 +4,6 @@ The arguments are the bootstrap addresses and the transactional ID. It prints `c
 the same with `aborted`. An ID is NAME@UNIX_NANOSECONDS. It exits at the end of standard input, or on a fatal error.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import select

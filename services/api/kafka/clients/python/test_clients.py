@@ -1,7 +1,5 @@
 """Tests common Kafka usage with kafka-python and librdkafka. ../test.sh runs it against a temporary cluster."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that each client library reads through the holes at the start, in the middle and at the end of a topic."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

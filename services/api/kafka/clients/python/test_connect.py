@@ -1,7 +1,5 @@
 """Tests that Kafka Connect copies a file to a topic and on to another file, with its own state in topics too."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests home topics and global groups with unmodified clients, while homes move and the region us fails."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter
@@ -83,7 +81,7 @@ def test_groups_miss_nothing_when_the_home_is_killed(cluster: Cluster, java: Pro
         **dict.fromkeys(committed + mirrored + after),
         **dict.fromkeys(read_in_us + unread, "us"),
     }
-    for old, new in zip(in_us, in_eu):
+    for old, new in zip(in_us, in_eu, strict=True):
         new.wait_for(unread)
         deliveries = Counter(old.values() + new.values())
         assert set(deliveries) == {record.value for record in stored}, new.name
@@ -96,7 +94,9 @@ def test_idempotent_producers_run_through_planned_moves(java: Programs) -> None:
     topic = "moving"
     create_topic(topic, 2)
     # Over these moves, each producer is in the old home, in the new home, and in neither.
-    producers = [Application(java, library, "produce", region, topic) for library, region in zip(LIBRARIES, REGIONS)]
+    producers = [
+        Application(java, library, "produce", region, topic) for library, region in zip(LIBRARIES, REGIONS, strict=True)
+    ]
     numbers = itertools.count()
 
     def send_next() -> str:

@@ -1,7 +1,5 @@
 """Tests that Kafka Streams, Flink and Kafka Connect continue in another region, given only its bootstrap address."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

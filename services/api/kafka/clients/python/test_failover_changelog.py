@@ -1,7 +1,5 @@
 """Tests that Kafka Streams restores a store from its compacted changelog in another region."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

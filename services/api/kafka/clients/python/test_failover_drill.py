@@ -3,8 +3,6 @@
 MERIDIAN_FAULTS is the number of faults, and MERIDIAN_SEED determines their order.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -1,7 +1,5 @@
 """Tests ordered topics with unmodified clients: all regions write, and all consumers receive one order."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest
@@ -41,8 +39,12 @@ def create_ordered_topic(topic: str, partitions: int) -> None:
 def test_all_regions_write_and_all_groups_receive_one_order(java: Programs) -> None:
     topic = "ordered"
     create_ordered_topic(topic, 2)
-    producers = [Application(java, library, "produce", region, topic) for library, region in zip(LIBRARIES, REGIONS)]
-    consumers = [Application(java, library, "consume", region, topic) for library, region in zip(LIBRARIES, REGIONS)]
+    producers = [
+        Application(java, library, "produce", region, topic) for library, region in zip(LIBRARIES, REGIONS, strict=True)
+    ]
+    consumers = [
+        Application(java, library, "consume", region, topic) for library, region in zip(LIBRARIES, REGIONS, strict=True)
+    ]
     sent = {producer: numbered(producer.library, 100) for producer in producers}
     # The first events travel alone, because librdkafka counts a batch's offsets up from the response's -1.
     for producer, values in sent.items():
@@ -92,7 +94,7 @@ def test_groups_miss_nothing_when_the_home_is_killed(cluster: Cluster, java: Pro
     cluster.recover()
     stored = read_everywhere(topic, 350)
     assert not any(record.late_from for record in stored)
-    for old, new in zip(in_us, in_eu):
+    for old, new in zip(in_us, in_eu, strict=True):
         new.wait_for(unmirrored)
         deliveries = Counter(old.records() + new.records())
         assert set(deliveries) == set(stored), new.name

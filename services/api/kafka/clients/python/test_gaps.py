@@ -1,7 +1,5 @@
 """Tests how each client library handles a gap in the middle of a partition, which no region can fill."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Tests `meridian import kafka --keep-offsets` against a real Kafka."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

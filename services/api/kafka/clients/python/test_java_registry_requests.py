@@ -4,8 +4,6 @@ Those libraries are not on Maven Central, so they are not run. The paths, parame
 classes RestService, AbstractKafkaProtobufSerializer and AbstractKafkaAvroDeserializer of confluentinc/schema-registry.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import urllib.request

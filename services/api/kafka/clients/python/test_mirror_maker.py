@@ -1,7 +1,5 @@
 """Tests migration from and to a real Kafka with MirrorMaker 2, as docs/develop/from-kafka.md describes."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

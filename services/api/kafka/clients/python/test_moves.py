@@ -1,7 +1,5 @@
 """Tests that transactional producers and consumer groups continue while their topic is moved and converted."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 

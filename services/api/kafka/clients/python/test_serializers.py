@@ -1,7 +1,5 @@
 """Tests Confluent's Avro, Protobuf and JSON Schema serializers with the schema registry and stream contracts."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests Kafka clients whose broker has lost the other two zones, because it is cut off or because they are down."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Region us has four nodes. Only the second is in zone b, so it has a replica of every shard.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re
@@ -53,7 +51,7 @@ class Consumers:
     def publish(self) -> list[str]:
         self.rounds += 1
         values = numbered(f"round{self.rounds}", PARTITIONS)
-        send(self.producer, self.stream, zip(values, values), PARTITIONS)
+        send(self.producer, self.stream, zip(values, values, strict=True), PARTITIONS)
         return values
 
     def round_trip(self) -> None:
@@ -65,7 +63,7 @@ class Consumers:
         """Returns by how much each node's counter rises while every consumer reads an event of every partition."""
         before = [counter(node, name) for node in us_nodes()]
         self.round_trip()
-        return [counter(node, name) - start for node, start in zip(us_nodes(), before)]
+        return [counter(node, name) - start for node, start in zip(us_nodes(), before, strict=True)]
 
     def wait_until_in_zone(self) -> None:
         def is_in_zone() -> bool:
@@ -108,7 +106,7 @@ def test_leaves_a_killed_or_draining_replica(java: Programs) -> None:
     def is_ready() -> bool:
         try:
             return us_nodes()[ZONE_NODE]["pid"] != killed and counter(us_nodes()[ZONE_NODE], "delivered_events") > 0
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return False
         finally:
             consumers.round_trip()

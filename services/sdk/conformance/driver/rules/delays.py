@@ -49,5 +49,6 @@ async def refused_time_fails_alone(trial: Trial) -> None:
         for fields, reason in refused:
             reasons[publisher.sent + 1] = reason
             for each in ({}, fields, {}):
-                publisher.send_numbered(**each | ({"idempotency_key": str(publisher.sent)} if is_keyed else {}))
+                key: Json = {"idempotency_key": str(publisher.sent)} if is_keyed else {}
+                publisher.send_numbered(**each | key)
     await trial.expect_refused(reasons)

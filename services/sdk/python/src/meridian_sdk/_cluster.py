@@ -1,16 +1,18 @@
 """A client's state on the I/O thread: connections, node discovery, and calls with retries and failover."""
 
+# `proto._Request` exists only for type checkers, so annotations must not be evaluated.
 from __future__ import annotations
 
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
+
+from google.protobuf.message import Message
 
 from . import proto
 from ._clock import NO_DEADLINE, Deadline, running_time
-from ._grpc import Call, Connection, M
+from ._grpc import Call, Connection
 from ._nodes import Node, Nodes
 from ._runtime import IoThread, Resource
 from ._settings import Endpoint, Resolved, parse_endpoint
@@ -25,8 +27,6 @@ from .errors import (
     is_transport_error,
 )
 from .reasons import Reason
-
-R = TypeVar("R")
 
 ATTEMPT_TIMEOUT = 30.0
 _PROBE_TIMEOUT = 5.0
@@ -117,7 +117,7 @@ class Cluster(Resource):
             node.disconnect()
         return None
 
-    async def attempt(self, node: Node, request: proto._Request[M], timeout: float = ATTEMPT_TIMEOUT) -> M:
+    async def attempt[M: Message](self, node: Node, request: proto._Request[M], timeout: float = ATTEMPT_TIMEOUT) -> M:
         """Makes one unary call to one node. Opens another connection if the others are at the peer's stream limit."""
         self.check_open()
         deadline = Deadline(timeout)
@@ -142,10 +142,10 @@ class Cluster(Resource):
             timer.cancel()
             call.end(timed_out)
 
-    async def call(self, request: proto._Request[M], deadline: Deadline = NO_DEADLINE) -> M:
+    async def call[M: Message](self, request: proto._Request[M], deadline: Deadline = NO_DEADLINE) -> M:
         return await self.retry(lambda node: self.attempt(node, request, deadline.limit(ATTEMPT_TIMEOUT)), deadline)
 
-    async def retry(
+    async def retry[R](
         self,
         attempt: Callable[[Node], Awaitable[R]],
         deadline: Deadline = NO_DEADLINE,

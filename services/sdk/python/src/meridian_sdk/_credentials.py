@@ -1,7 +1,5 @@
 """Loads API keys, access tokens and certificates, and reloads them so that they can be rotated without a restart."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import ssl

@@ -1,7 +1,5 @@
 """Connects to a node, directly or through the HTTP proxy in `https_proxy`."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import ipaddress
@@ -93,26 +91,27 @@ async def _connect_via(io: IoThread, endpoint: Endpoint, metadata: Metadata, pro
         await connection.handshake()
     except ssl.SSLError as error:
         raise untrusted(f"the TLS handshake with {endpoint} failed: {error}") from None
-    except (ConnectionResetError, BrokenPipeError):
+    except ConnectionResetError, BrokenPipeError:
         raise InterruptionError(f"cannot connect to {endpoint}: the peer closed the connection") from None
-    except (OSError, asyncio.TimeoutError) as error:
+    except OSError as error:
         raise UnreachableError(f"cannot connect to {endpoint}: {str(error) or 'timed out'}") from None
     return connection
 
 
 async def _open_socket(io: IoThread, host: str, port: int) -> socket.socket:
     failure: BaseException = OSError(f"{host} has no address")
+    native_socket: type[socket.socket] = unpatched("socket", "socket")
     for family, kind, protocol, _, address in await io.loop.getaddrinfo(host, port, type=socket.SOCK_STREAM):
         stream: socket.socket | None = None
         try:
-            io.sockets.add(stream := unpatched("socket", "socket")(family, kind, protocol))
+            io.sockets.add(stream := native_socket(family, kind, protocol))
             stream.setblocking(False)
             await asyncio.wait_for(io.loop.sock_connect(stream, address), CONNECT_TIMEOUT)
             return stream
         except BaseException as error:
             if stream:
                 stream.close()
-            if not isinstance(failure := error, OSError | asyncio.TimeoutError):
+            if not isinstance(failure := error, OSError):
                 raise
     raise failure
 

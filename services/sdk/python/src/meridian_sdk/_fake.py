@@ -1,7 +1,5 @@
 """The node behind `testing.FakeCluster`. It implements the gRPC calls in memory, on the I/O thread."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import itertools
@@ -9,9 +7,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from google.protobuf.message import Message
+
 from . import _cursor, proto
 from ._fake_stream import FakeGroup, FakeQueue, FakeStream, lease_of, seconds_until_due
-from ._grpc import PUBLISH_BATCHES, SUBSCRIBE, Call, M
+from ._grpc import PUBLISH_BATCHES, SUBSCRIBE, Call
 from ._records import decode_batch, encode_batch, encode_record
 from .errors import MeridianError, UnreachableError
 from .events import Lane, RawEvent, lane_message
@@ -273,7 +273,7 @@ class FakeConnection:
         self._node = node
         self._calls: set[Call[Any]] = set()
 
-    async def open(
+    async def open[M: Message](
         self, path: str, response_type: type[M], fallback_from: str = "", timeout: float | None = None
     ) -> Call[M]:
         def write(data: bytes, is_unary: bool) -> None:

@@ -1,7 +1,5 @@
 """A stream of `testing.FakeCluster`, with its events, idempotency keys, groups and queues."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator
@@ -132,5 +130,5 @@ def lease_of(lane: Lane, offset: int) -> bytes:
 def seconds_until_due(event: RawEvent) -> float:
     """Returns the time until the event's delivery time. It is not positive if the event is due."""
     text = (event.header(DELIVER_AT_HEADER) or b"0").decode()
-    at = int(text) / 1000 if text.isdecimal() else datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp()
+    at = int(text) / 1000 if text.isdecimal() else datetime.fromisoformat(text).timestamp()
     return at - time.time()

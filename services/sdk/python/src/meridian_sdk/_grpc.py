@@ -1,14 +1,12 @@
 """gRPC calls: message framing, statuses and the metadata of a request."""
 
-from __future__ import annotations
-
 import base64
 import os
 import sys
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 from urllib.parse import quote, unquote
 
 from google.protobuf.message import DecodeError, Message
@@ -20,8 +18,6 @@ from ._threads import Wakeup
 from ._tokens import retryable_rejection
 from .errors import DEADLINE_EXCEEDED, UNKNOWN, MeridianError, UnreachableError, protocol_error
 from .reasons import Reason
-
-M = TypeVar("M", bound=Message)
 
 PUBLISH_BATCHES = "/meridian.v1.EventService/PublishBatches"
 SUBSCRIBE = "/meridian.v1.EventService/Subscribe"
@@ -39,7 +35,7 @@ class InterruptionError(UnreachableError):
     """The peer accepted the connection, and then closed it or failed the call, as a proxy does when it reloads."""
 
 
-class Call(Generic[M]):
+class Call[M: Message]:
     """One call, unary or streaming. A connection supplies `write` and `reset`, and feeds the responses."""
 
     def __init__(self, response_type: type[M], write: Callable[[bytes, bool], None], reset: Callable[[], None]) -> None:
@@ -119,7 +115,7 @@ class Connection(Protocol):
     def is_usable(self) -> bool:
         """Whether the peer accepts another call now."""
 
-    async def open(
+    async def open[M: Message](
         self, path: str, response_type: type[M], fallback_from: str = "", timeout: float | None = None
     ) -> Call[M]: ...
     def close(self) -> None: ...

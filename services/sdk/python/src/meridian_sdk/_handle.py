@@ -1,29 +1,20 @@
 """The life cycle that clients, publishers, consumers and workers share, and the base of their blocking forms."""
 
-from __future__ import annotations
-
 import inspect
 import traceback
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from types import CodeType
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
-
-from typing_extensions import Self
+from typing import Any, Concatenate, Self
 
 from ._clock import Deadline
 from ._runtime import GRACE_PERIOD, Resource, Waiter, drive
 from .errors import MeridianError, check_range
 
-A = TypeVar("A", bound="AsyncHandle")
-P = ParamSpec("P")
-R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
-
 _BLOCKS_CLOSE: dict[CodeType, str] = {}
 
 
-def blocks_close(problem: str) -> Callable[[F], F]:
+def blocks_close[F: Callable[..., Any]](problem: str) -> Callable[[F], F]:
     """Marks a method that `close` waits for. Closing from inside it then fails instead of deadlocking."""
 
     def mark(method: F) -> F:
@@ -83,7 +74,7 @@ class AsyncHandle:
             await result
 
 
-class BlockingHandle(Generic[A]):
+class BlockingHandle[A: AsyncHandle]:
     def __init__(self, inner: A) -> None:
         self._inner = inner
 
@@ -99,7 +90,7 @@ class BlockingHandle(Generic[A]):
         drive(self._inner.__aexit__(kind, error, traceback))
 
 
-def blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
+def blocking[**P, R](method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
     """Derives a method of a `BlockingHandle` from the async method, with its signature and documentation."""
 
     @wraps(method)

@@ -1,7 +1,5 @@
 """Tells whether a group member is being closed by the code that handles its current event, or from elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

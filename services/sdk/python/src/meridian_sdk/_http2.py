@@ -3,8 +3,6 @@
 grpcio is not used, because it cannot be used safely after a fork and shares its poller with the application's loops.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import ssl
@@ -17,6 +15,7 @@ from functools import partial
 from typing import Any, cast
 
 import hpack
+from google.protobuf.message import Message
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
@@ -26,7 +25,7 @@ from h2.settings import SettingCodes, Settings
 
 from . import proto
 from ._clock import running_time
-from ._grpc import Call, InterruptionError, M, Metadata
+from ._grpc import Call, InterruptionError, Metadata
 from ._runtime import IoThread
 from ._settings import Endpoint
 from ._threads import Wakeup
@@ -134,7 +133,7 @@ class Http2Connection(asyncio.BufferedProtocol):
         if self._error:
             raise self._error
 
-    async def open(
+    async def open[M: Message](
         self, path: str, response_type: type[M], fallback_from: str = "", timeout: float | None = None
     ) -> Call[M]:
         if not self.is_usable:

@@ -3,8 +3,6 @@
 Invariant: batches and PublishOnce calls are never in flight together, so events keep the order in which they were sent.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from itertools import islice

@@ -4,6 +4,7 @@ Invariants: at most `concurrency` handlers run at a time, not counting overdue o
 leased event is settled, given back, or left to expire. A cancelled handler never acknowledges its event.
 """
 
+# `proto._Request` exists only for type checkers, so annotations must not be evaluated.
 from __future__ import annotations
 
 import asyncio
@@ -12,10 +13,11 @@ import socket
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from google.protobuf.message import Message
+
 from . import proto
 from ._clock import elapsed_time, running_time
 from ._cluster import PROGRESS_TIMEOUT, Cluster, Retries
-from ._grpc import M
 from ._runtime import GRACE_PERIOD, Resource, log
 from ._subscription import report_stalls
 from ._threads import Future, Wakeup
@@ -118,7 +120,7 @@ class Leases(Resource):
             for task in (settling, *self._jobs):
                 task.cancel()
 
-    async def _call(self, retries: Retries, request: proto._Request[M]) -> M | None:
+    async def _call[M: Message](self, retries: Retries, request: proto._Request[M]) -> M | None:
         """Makes one attempt. After a transient error, it waits and returns None."""
         nodes = self._cluster.nodes
         node = nodes.pick(self._redirect)

@@ -4,8 +4,6 @@ Invariants: no event is delivered after the session has expired, counted from wh
 sent. No offset is committed for an event that the application has not processed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

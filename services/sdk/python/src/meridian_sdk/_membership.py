@@ -1,5 +1,6 @@
 """Sends a group member's heartbeats and commits on the I/O thread, and keeps a regional group in its region."""
 
+# `proto._Request` exists only for type checkers, so annotations must not be evaluated.
 from __future__ import annotations
 
 import asyncio
@@ -9,10 +10,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal, Protocol
 
+from google.protobuf.message import Message
+
 from . import _cursor, proto
 from ._clock import Deadline, elapsed_time
 from ._cluster import Cluster, Retries
-from ._grpc import M
 from ._member import Member, holds_of
 from ._nodes import Node
 from ._reader import ReaderConfig
@@ -181,7 +183,7 @@ class Membership(Resource):
         """Commits, and only logs a failure: the commit is repeated, or the events are redelivered."""
         try:
             await asyncio.wait_for(self.commit(), timeout)
-        except (MeridianError, asyncio.TimeoutError) as error:
+        except (TimeoutError, MeridianError) as error:
             log.warning("failed to commit the offsets of group %s: %r", self._request.group, error)
 
     async def commit(self) -> None:
@@ -227,7 +229,7 @@ class Membership(Resource):
                     request.received_hlc = self.member.received_hlc
                 leaving = self._cluster.retry(partial(self._attempt, request, 5), pick=self._pick)
                 await asyncio.wait_for(leaving, min(self._config.session_timeout, GRACE_PERIOD))
-        except (MeridianError, asyncio.TimeoutError) as error:
+        except (TimeoutError, MeridianError) as error:
             log.warning("failed to leave group %s; the session will expire: %r", self._request.group, error)
         self._stop_tasks()
         with self.lock:
@@ -237,7 +239,7 @@ class Membership(Resource):
     def _pick(self) -> Node:
         return self._cluster.nodes.pick(self._redirect)
 
-    async def _attempt(self, request: proto._Request[M], timeout: float, node: Node) -> M:
+    async def _attempt[M: Message](self, request: proto._Request[M], timeout: float, node: Node) -> M:
         try:
             if self._unchecked_filter:
                 await self._cluster.check_filter(node, self._unchecked_filter, timeout)

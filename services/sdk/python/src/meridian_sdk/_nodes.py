@@ -1,7 +1,5 @@
 """Selects the node for each call, and backs off from nodes that fail."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Invariant: no event moves to another partition or log while a request is in flig
 order. An event that may be in the old log fails with `may_be_stored`, unless the application allows repeats.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Queues, numbers and resends a publisher's batches for one partition. It has no clock, network or lock."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Any, NamedTuple
 

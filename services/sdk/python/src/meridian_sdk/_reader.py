@@ -1,15 +1,11 @@
 """The part of iteration that plain consumers and group members share. It runs in the application's thread."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Generic, Literal, TypedDict, TypeVar, cast
-
-from typing_extensions import Self
+from typing import Any, Literal, Self, TypedDict, cast
 
 from . import _cursor, proto
 from ._clock import NO_DEADLINE, Deadline, elapsed_time
@@ -21,7 +17,7 @@ from ._runtime import Signal, Waiter, drive, log
 from ._subscription import Chunk, Subscription
 from ._threads import call_soon
 from .errors import ClosedError, DecodeError, GapError, SettingsError, check_range
-from .events import AnyEvent, Event, FilterFailure, Gap, Lane, T
+from .events import AnyEvent, Event, FilterFailure, Gap, Lane
 from .schemas import Schema
 
 Start = Literal["earliest", "latest"] | datetime
@@ -99,7 +95,7 @@ class Progress:
     received: int = 0
 
 
-class AsyncReader(AsyncHandle, ABC, Generic[T]):
+class AsyncReader[T = bytes](AsyncHandle, ABC):
     def __init__(
         self, cluster: Cluster, waiter: Waiter, stream: str, schema: Schema[T] | None, config: ReaderConfig
     ) -> None:
@@ -281,11 +277,7 @@ class AsyncReader(AsyncHandle, ABC, Generic[T]):
         return event
 
 
-R = TypeVar("R", bound=AsyncReader[Any])
-U = TypeVar("U")
-
-
-class BlockingReader(BlockingHandle[R], Generic[R, U]):
+class BlockingReader[R: AsyncReader[Any], U](BlockingHandle[R]):
     def stop(self) -> None:
         """Ends the iteration after the current event. Any thread or signal handler can call it."""
         self._inner.stop()

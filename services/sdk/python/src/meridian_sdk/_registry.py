@@ -1,7 +1,5 @@
 """Looks up schemas in the registry, and frames payloads in Confluent's wire format."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ public operations are coroutines that run in the caller's thread and wait only t
 never suspends them, which lets `drive` run them without an event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging
@@ -20,7 +18,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ._clock import TICK_INTERVAL, Deadline, running_time
 from ._threads import (
@@ -34,7 +32,6 @@ from ._threads import (
 )
 from .errors import ClosedError
 
-R = TypeVar("R")
 log = logging.getLogger("meridian_sdk")
 
 # Seconds for which a shutdown continues after Ctrl-C or a cancellation, and at interpreter exit.
@@ -135,14 +132,14 @@ class IoThread:
         if self.is_inherited:
             raise ClosedError("the client was created before this process was forked; create a client after the fork")
 
-    def spawn(self, work: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
+    def spawn[R](self, work: Coroutine[Any, Any, R]) -> asyncio.Task[R]:
         """Starts a task from the I/O thread, and keeps it alive."""
         task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
-    def submit(self, work: Coroutine[Any, Any, R]) -> tuple[Future[R], Callable[[], object]]:
+    def submit[R](self, work: Coroutine[Any, Any, R]) -> tuple[Future[R], Callable[[], object]]:
         """Starts a task from another thread. Returns its result, and a function that cancels it."""
         if self.is_inherited:
             work.close()
@@ -228,7 +225,7 @@ class Waiter:
         self.io.check_process()
         return future.block(timeout) if self.is_blocking else await future.wait(timeout)
 
-    async def run(self, work: Coroutine[Any, Any, R], *, shield: bool = False, timeout: float | None = None) -> R:
+    async def run[R](self, work: Coroutine[Any, Any, R], *, shield: bool = False, timeout: float | None = None) -> R:
         """Runs a coroutine on the I/O thread. Unless it is shielded, Ctrl-C or a cancellation cancels it."""
         future, cancel = self.io.submit(work)
         try:
@@ -241,7 +238,7 @@ class Waiter:
         return future.result()
 
 
-def drive(operation: Coroutine[Any, Any, R]) -> R:
+def drive[R](operation: Coroutine[Any, Any, R]) -> R:
     """Runs an operation that has a blocking `Waiter`."""
     try:
         operation.send(None)

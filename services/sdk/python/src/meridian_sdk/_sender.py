@@ -1,7 +1,5 @@
 """Sends a publisher's batches on the I/O thread, reconnects, and fails over to another region."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 from dataclasses import dataclass

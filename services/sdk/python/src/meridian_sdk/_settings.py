@@ -1,11 +1,8 @@
 """Resolves endpoints and credentials from arguments, the environment, contexts and cluster files, as the CLI does."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypedDict
@@ -152,10 +149,7 @@ def is_loopback(host: str) -> bool:
 
 def _load_context(name: str | None, env: Mapping[str, str]) -> dict[str, Any]:
     """Returns the named context, or else the current one, which may be empty."""
-    if sys.version_info >= (3, 11):
-        import tomllib
-    else:
-        import tomli as tomllib
+    import tomllib
 
     directory = env.get("XDG_CONFIG_HOME", "")
     if not os.path.isabs(directory):

@@ -3,8 +3,6 @@
 Invariant: every offset of a lane is buffered once and in order, or is reported as a gap.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import closing
 from typing import NamedTuple

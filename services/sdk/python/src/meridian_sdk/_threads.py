@@ -5,8 +5,6 @@ application's code. Application code must run in greenlets, and let others run w
 import of this module, so every function checks for it when it is called.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import sys
@@ -15,11 +13,10 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from ._clock import Deadline
 
-R = TypeVar("R")
 Work = Callable[[], object]
 
 
@@ -111,7 +108,7 @@ def _blocker() -> tuple[Callable[[float], object], Work]:
     return partial(lock.acquire, True), lock.release
 
 
-class Future(Generic[R]):
+class Future[R]:
     """A result that threads, greenlets and tasks can wait for. Unlike the standard future, it has no lock to patch."""
 
     def __init__(self) -> None:
@@ -179,7 +176,7 @@ class Future(Generic[R]):
         return self.done()
 
 
-def run_in_native_thread(name: str, function: Callable[[], R]) -> Future[R]:
+def run_in_native_thread[R](name: str, function: Callable[[], R]) -> Future[R]:
     future: Future[R] = Future()
     start_native_thread(name, partial(future.set_outcome_of, function))
     return future
@@ -204,7 +201,7 @@ class WorkQueue:
         return self._items.popleft()
 
 
-class ThreadPool(Generic[R]):
+class ThreadPool[R]:
     """Runs each function at once, in an idle thread or a new one. Nothing waits for a function that hangs."""
 
     def __init__(self, name: str) -> None:

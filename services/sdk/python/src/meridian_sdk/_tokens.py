@@ -1,7 +1,5 @@
 """Checks API keys and access tokens, and renews the tokens of an application's token source in the background."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import inspect
@@ -47,7 +45,7 @@ def remaining_lifetime(token: str) -> float:
     """Returns the seconds until a JWT's `exp` claim, up to a day. It does not verify the token."""
     try:
         expires_at = float(json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))["exp"])
-    except (ValueError, LookupError, TypeError, OverflowError):
+    except ValueError, LookupError, TypeError, OverflowError:
         return _MAX_RENEWAL_DELAY
     return min(_MAX_RENEWAL_DELAY, expires_at - time.time())
 

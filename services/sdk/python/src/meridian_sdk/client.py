@@ -1,5 +1,6 @@
 """The client, which creates publishers, consumers and workers, and administers streams."""
 
+# `proto._Request` exists only for type checkers, so annotations must not be evaluated.
 from __future__ import annotations
 
 import asyncio
@@ -7,15 +8,15 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Unpack
 
-from typing_extensions import Unpack
+from google.protobuf.message import Message
 
 from . import _dial, proto
 from ._clock import Deadline
 from ._cluster import ATTEMPT_TIMEOUT, Cluster, backoff
 from ._credentials import Authenticator
-from ._grpc import Connection, M, Metadata
+from ._grpc import Connection, Metadata
 from ._handle import AsyncHandle, BlockingHandle, blocking, deadline_after
 from ._leases import WorkerConfig
 from ._membership import GroupConfig, Membership
@@ -27,9 +28,9 @@ from ._settings import Endpoint, Resolved, Settings, resolve
 from ._threads import Future
 from .consumer import AsyncConsumer, Consumer, ConsumerConfig, ConsumerOptions
 from .errors import MeridianError, SettingsError, check_range
-from .events import Ack, T, lane_message
+from .events import Ack, lane_message
 from .group import AsyncGroupConsumer, GroupConsumer, GroupOptions, event_deadline
-from .publisher import AsyncPublisher, Publisher, PublisherOptions, V
+from .publisher import AsyncPublisher, Data, Publisher, PublisherOptions
 from .reasons import Reason
 from .schemas import Schema
 from .worker import AsyncQueueWorker, QueueWorker, WorkerOptions
@@ -40,7 +41,7 @@ _ENSURE_TRIES = 8
 _PLACEMENT_FEATURE_LEVEL = 13
 
 
-def _settings(message_type: type[M], /, **settings: Any) -> M:
+def _settings[M: Message](message_type: type[M], /, **settings: Any) -> M:
     """Builds the settings of a stream or queue from keyword arguments."""
     descriptor: Any = message_type.DESCRIPTOR
     try:
@@ -98,37 +99,38 @@ class AsyncClient(AsyncHandle):
         finally:
             await super().close(deadline.left)
 
-    def publisher(
+    def publisher[V = Data](
         self, stream: str, *, schema: Schema[V] | None = None, **options: Unpack[PublisherOptions]
     ) -> AsyncPublisher[V]:
         """Creates a publisher. Keep it for many events."""
         return AsyncPublisher(self._cluster, self._waiter, stream, schema, PublisherConfig(**options))
 
-    def consumer(
+    def consumer[T = bytes](
         self, stream: str, *, schema: Schema[T] | None = None, **options: Unpack[ConsumerOptions]
     ) -> AsyncConsumer[T]:
         """Creates a consumer of the whole stream."""
         return AsyncConsumer(self._cluster, self._waiter, stream, schema, ConsumerConfig(**options))
 
-    def group_consumer(
+    def group_consumer[T = bytes](
         self, stream: str, group: str, *, schema: Schema[T] | None = None, **options: Unpack[GroupOptions]
     ) -> AsyncGroupConsumer[T]:
         """Creates a member of a consumer group. The first member creates the group."""
         return AsyncGroupConsumer(self._cluster, self._waiter, stream, schema, group, GroupConfig(**options))
 
-    def queue_worker(
+    def queue_worker[T = bytes](
         self, stream: str, queue: str, *, schema: Schema[T] | None = None, **options: Unpack[WorkerOptions]
     ) -> AsyncQueueWorker[T]:
         """Creates a worker of a queue."""
         return AsyncQueueWorker(self._cluster, self._waiter, stream, schema, queue, WorkerConfig(**options))
 
-    async def call(self, request: proto._Request[M], *, timeout: float | None = None) -> M:
+    async def call[M: Message](self, request: proto._Request[M], *, timeout: float | None = None) -> M:
         """Makes the gRPC call that takes this message from `proto`, with retries and the client's tenant."""
         if type(request) not in proto.METHODS:
             raise TypeError(f"invalid request: expected a request from meridian_sdk.proto, got {type(request)}")
         deadline = deadline_after(timeout)
-        copy: Any = request.FromString(request.SerializeToString())
-        scope = copy.stream if isinstance(getattr(copy, "stream", None), proto.StreamRef) else copy
+        copy = request.FromString(request.SerializeToString())
+        stream = getattr(copy, "stream", None)
+        scope: Any = stream if isinstance(stream, proto.StreamRef) else copy
         if getattr(scope, "tenant", None) == "":
             scope.tenant = await self._waiter.run(self._cluster.tenant(deadline))
         return await self._waiter.run(self._cluster.call(copy, deadline))
@@ -307,31 +309,31 @@ class Client(BlockingHandle[AsyncClient]):
         self._inner, inner._waiter.is_blocking = inner, True
         inner._bind_token_source()
 
-    def publisher(
+    def publisher[V = Data](
         self, stream: str, *, schema: Schema[V] | None = None, **options: Unpack[PublisherOptions]
     ) -> Publisher[V]:
         """Creates a publisher. Keep it for many events."""
         return Publisher(self._inner.publisher(stream, schema=schema, **options))
 
-    def consumer(
+    def consumer[T = bytes](
         self, stream: str, *, schema: Schema[T] | None = None, **options: Unpack[ConsumerOptions]
     ) -> Consumer[T]:
         """Creates a consumer of the whole stream."""
         return Consumer(self._inner.consumer(stream, schema=schema, **options))
 
-    def group_consumer(
+    def group_consumer[T = bytes](
         self, stream: str, group: str, *, schema: Schema[T] | None = None, **options: Unpack[GroupOptions]
     ) -> GroupConsumer[T]:
         """Creates a member of a consumer group. The first member creates the group."""
         return GroupConsumer(self._inner.group_consumer(stream, group, schema=schema, **options))
 
-    def queue_worker(
+    def queue_worker[T = bytes](
         self, stream: str, queue: str, *, schema: Schema[T] | None = None, **options: Unpack[WorkerOptions]
     ) -> QueueWorker[T]:
         """Creates a worker of a queue."""
         return QueueWorker(self._inner.queue_worker(stream, queue, schema=schema, **options))
 
-    def call(self, request: proto._Request[M], *, timeout: float | None = None) -> M:
+    def call[M: Message](self, request: proto._Request[M], *, timeout: float | None = None) -> M:
         """Makes the gRPC call that takes this message from `proto`, with retries and the client's tenant."""
         return drive(self._inner.call(request, timeout=timeout))
 

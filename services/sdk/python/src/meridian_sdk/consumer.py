@@ -1,17 +1,14 @@
 """The consumer that reads a whole stream, without a group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Generic
 
 from . import _cursor, proto
 from ._cluster import Cluster
 from ._reader import AsyncReader, BlockingReader, Progress, ReaderConfig, ReaderOptions
 from ._runtime import Resource, Waiter
 from ._subscription import Chunk, Subscription
-from .events import AnyEvent, Event, Lane, T
+from .events import AnyEvent, Event, Lane
 from .schemas import Schema
 
 
@@ -30,7 +27,7 @@ class ConsumerConfig(ReaderConfig):
     latest_by_key: bool = False
 
 
-class AsyncConsumer(AsyncReader[T], Resource):
+class AsyncConsumer[T = bytes](AsyncReader[T], Resource):
     """Iterates over the events of all regions, in order within each lane, and resumes after failures.
 
     After an exception or a `break`, iterating again continues after the last delivered event.
@@ -109,7 +106,7 @@ class AsyncConsumer(AsyncReader[T], Resource):
         return [event for event in events if event.timestamp_ms >= not_before] if not_before else events
 
 
-class Consumer(BlockingReader["AsyncConsumer[T]", T], Generic[T]):
+class Consumer[T = bytes](BlockingReader[AsyncConsumer[T], T]):
     """The blocking form of `AsyncConsumer`."""
 
     def __iter__(self) -> Iterator[Event[T]]:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta, timezone
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple
-
-from typing_extensions import TypeVar
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import _tracing, proto
 from ._clock import elapsed_time
@@ -15,7 +13,6 @@ from ._clock import elapsed_time
 if TYPE_CHECKING:
     from opentelemetry.context import Context
 
-T = TypeVar("T", default=bytes)
 Headers = Sequence[tuple[str, bytes | None]]
 DELIVER_AT_HEADER = "meridian-deliver-at"
 
@@ -83,7 +80,7 @@ class Gap(NamedTuple):
 
 
 @dataclass(slots=True)
-class Event(Generic[T]):
+class Event[T = bytes]:
     """A consumed event."""
 
     lane: Lane
@@ -101,7 +98,7 @@ class Event(Generic[T]):
     @property
     def time(self) -> datetime:
         """The timestamp, in UTC."""
-        return datetime(1970, 1, 1, tzinfo=timezone.utc) + timedelta(milliseconds=self.timestamp_ms)
+        return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=self.timestamp_ms)
 
     def header(self, name: str) -> bytes | None:
         """Returns the value of the last header with this name."""
@@ -113,7 +110,7 @@ class Event(Generic[T]):
 
 
 @dataclass(slots=True)
-class Job(Event[T]):
+class Job[T = bytes](Event[T]):
     """An event that is leased to a queue worker."""
 
     tries: int = 1

@@ -1,10 +1,8 @@
 """The member of a consumer group."""
 
-from __future__ import annotations
-
 import atexit
 import sys
-from typing import Any, Generic, Literal
+from typing import Any, Literal
 
 from . import _cursor, proto
 from ._clock import NO_DEADLINE, Deadline, elapsed_time
@@ -18,7 +16,7 @@ from ._runtime import GRACE_PERIOD, Waiter, drive
 from ._subscription import Chunk, Subscription
 from ._threads import Future, call_soon
 from .errors import PartitionsLostError
-from .events import AnyEvent, Event, Lane, T
+from .events import AnyEvent, Event, Lane
 from .reasons import Reason
 from .schemas import Schema
 
@@ -49,7 +47,7 @@ def event_deadline(timeout: float | None) -> Deadline:
     return Deadline(GRACE_PERIOD if timeout is None else min(timeout / 2, GRACE_PERIOD))
 
 
-class AsyncGroupConsumer(AsyncReader[T]):
+class AsyncGroupConsumer[T = bytes](AsyncReader[T]):
     """Iterates over the events of this member's partitions. The member joins when the iteration starts.
 
     An event counts as processed when the loop asks for the next one, so an exception or a `break` leaves the current
@@ -292,7 +290,7 @@ class AsyncGroupConsumer(AsyncReader[T]):
         return events
 
 
-class GroupConsumer(BlockingReader["AsyncGroupConsumer[T]", T], Generic[T]):
+class GroupConsumer[T = bytes](BlockingReader[AsyncGroupConsumer[T], T]):
     """The blocking form of `AsyncGroupConsumer`."""
 
     commit = blocking(AsyncGroupConsumer[Any].commit)

@@ -1,18 +1,14 @@
 """The publisher and the delivery of each event."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
-from datetime import datetime, timedelta, timezone
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import repeat
-from typing import Any, Generic, TypedDict
-
-from typing_extensions import TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 
 from . import _tracing
 from ._clock import NO_DEADLINE, Deadline
@@ -31,12 +27,11 @@ from .reasons import Reason
 from .schemas import Schema
 
 Data = bytes | bytearray | memoryview | str
-V = TypeVar("V", default=Data)
 HeaderInput = Mapping[str, Data | None] | Iterable[tuple[str, Data | None]]
 _MAX_HEADERS = 1024
 _MAX_IDEMPOTENCY_KEY_BYTES = 256
 _MAX_DELIVERY_DELAY = timedelta(days=30)
-_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 # Creates a named tuple without its slow constructor.
 _new_tuple = tuple.__new__
 
@@ -177,7 +172,7 @@ def _invalid(reason: str, message: str) -> PublishError:
 def _with_delivery_time(headers: Headers, at: object) -> Headers:
     if not isinstance(at, datetime) or at.utcoffset() is None:
         raise TypeError(f"invalid deliver_at {at!r}: expected a datetime with a time zone")
-    if at - datetime.now(timezone.utc) > _MAX_DELIVERY_DELAY:
+    if at - datetime.now(UTC) > _MAX_DELIVERY_DELAY:
         raise _invalid(Reason.INVALID_ARGUMENT, f"invalid deliver_at {at}: expected a time at most 30 days ahead")
     # Rounding up keeps the job from being early.
     milliseconds = max(-((_EPOCH - at) // timedelta(milliseconds=1)), 0)
@@ -193,7 +188,7 @@ def _size_of_idempotency_key(key: object) -> int:
     return size
 
 
-class AsyncPublisher(AsyncHandle, Generic[V]):
+class AsyncPublisher[V = Data](AsyncHandle):
     """Publishes to one stream. Each event is stored once, and the events of a partition keep their order.
 
     `close` waits for all events, and raises `PublishError` as `flush` does.
@@ -353,7 +348,7 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
         await super().close(timeout)
 
 
-class Publisher(BlockingHandle["AsyncPublisher[V]"], Generic[V]):
+class Publisher[V = Data](BlockingHandle[AsyncPublisher[V]]):
     """The blocking form of `AsyncPublisher`. Threads can share it."""
 
     def send(

@@ -1,13 +1,11 @@
 """The schema formats of typed events. Pass one as `schema=` to a publisher, consumer or worker."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message import Message
@@ -15,8 +13,6 @@ from google.protobuf.message import Message
 from . import proto
 from .errors import SettingsError
 
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 PYDANTIC_REMEDY = (
     'for a pydantic model, pass Json({"$schema": "https://json-schema.org/draft/2020-12/schema", '
     "**Model.model_json_schema()})"
@@ -31,7 +27,7 @@ class Reference(NamedTuple):
     references: Sequence[Reference] = ()
 
 
-class Schema(ABC, Generic[T]):
+class Schema[T](ABC):
     """Converts between values and payloads.
 
     A publisher looks up its schema under `subject`, which defaults to `STREAM-value`. If the schema is missing and
@@ -107,7 +103,7 @@ class Avro(Schema[Any]):
         return lambda payload: self._avro.schemaless_reader(io.BytesIO(payload), written_with, self._parsed)
 
 
-class Protobuf(Schema[M]):
+class Protobuf[M: Message](Schema[M]):
     """Messages of a generated class. The files that its `.proto` file imports are registered under their paths."""
 
     format = proto.SCHEMA_FORMAT_PROTOBUF

@@ -1,7 +1,5 @@
 """An in-memory cluster, for the unit tests of an application."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from ._credentials import Credentials

@@ -1,12 +1,10 @@
 """The queue worker, which runs the application's handler for each leased event."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Generic, TypedDict
+from typing import Any, TypedDict
 
 from . import _tracing, proto
 from ._cluster import Cluster
@@ -16,7 +14,7 @@ from ._registry import Decoder
 from ._runtime import GRACE_PERIOD, Waiter, drive, log
 from ._threads import Future, ThreadPool, call_soon
 from .errors import DecodeError
-from .events import Job, T
+from .events import Job
 from .schemas import Schema
 
 _MAX_RETRY_DELAY = 900
@@ -64,7 +62,7 @@ def _outcome_of(job: Job[Any], error: BaseException, queue: str) -> proto.Settle
     return proto.Settlement(give_back=proto.GiveBack(reason=reason, delay_ms=getattr(error, "delay_ms", None)))
 
 
-class AsyncQueueWorker(AsyncHandle, Generic[T]):
+class AsyncQueueWorker[T = bytes](AsyncHandle):
     """Processes the events of a work queue, and extends their leases while handlers run."""
 
     def __init__(
@@ -103,7 +101,7 @@ class AsyncQueueWorker(AsyncHandle, Generic[T]):
         running, _ = self._waiter.io.submit(self._leases.run(launch))
         try:
             await self._waiter.wait(running)
-        except (KeyboardInterrupt, SystemExit, asyncio.CancelledError):
+        except KeyboardInterrupt, SystemExit, asyncio.CancelledError:
             self.stop()
             await self.close(GRACE_PERIOD)
             raise
@@ -162,7 +160,7 @@ class AsyncQueueWorker(AsyncHandle, Generic[T]):
         return outcome, lambda: None
 
 
-class QueueWorker(BlockingHandle["AsyncQueueWorker[T]"], Generic[T]):
+class QueueWorker[T = bytes](BlockingHandle[AsyncQueueWorker[T]]):
     """The blocking form of `AsyncQueueWorker`."""
 
     def stop(self) -> None:

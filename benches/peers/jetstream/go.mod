@@ -1,7 +1,7 @@
 // Pins the nats-server that is measured, as a tool: nothing here is compiled into Meridian.
 module meridian/benches/peers/jetstream
 
-go 1.26.0
+go 1.27.0
 
 tool github.com/nats-io/nats-server/v2
 

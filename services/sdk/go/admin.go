@@ -6,8 +6,8 @@ import (
 	"context"
 	"fmt"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"google.golang.org/grpc/codes"
 
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
@@ -107,10 +107,7 @@ func (c *Client) Redrive(ctx context.Context, stream, queue string, maxEvents ui
 		return nil, err
 	}
 	// The call ID lets the cluster deduplicate retries.
-	call, err := uuid.NewRandom()
-	if err != nil {
-		return nil, err
-	}
+	call := uuid.New()
 	request := &meridianv1.RedriveRequest{Stream: name, Group: queue, MaxEvents: maxEvents, CallId: call[:]}
 	return meridianv1.NewQueueServiceClient(c).Redrive(ctx, request)
 }

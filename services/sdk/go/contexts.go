@@ -101,8 +101,7 @@ func readPrivateFile(path string) (string, error) {
 }
 
 func fileError(path string, err error) *Error {
-	var inner *fs.PathError
-	if errors.As(err, &inner) {
+	if inner, ok := errors.AsType[*fs.PathError](err); ok {
 		err = inner.Err
 	}
 	e := settingsError("%s: %v", path, err)

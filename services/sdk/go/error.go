@@ -81,8 +81,7 @@ func (e *Error) GRPCStatus() *status.Status {
 
 // ReasonOf returns the reason of the [*Error] in err's chain, or "" if there is none.
 func ReasonOf(err error) string {
-	var e *Error
-	if errors.As(err, &e) {
+	if e, ok := errors.AsType[*Error](err); ok {
 		return e.Reason
 	}
 	return ""
@@ -112,8 +111,7 @@ func explainUnimplemented(err *Error, feature string) *Error {
 
 // errorOf converts a gRPC error and its trailer to an *Error.
 func errorOf(err error, trailer metadata.MD) *Error {
-	var known *Error
-	if errors.As(err, &known) {
+	if known, ok := errors.AsType[*Error](err); ok {
 		return known
 	}
 	grpcStatus := status.Convert(err)

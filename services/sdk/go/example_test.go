@@ -204,8 +204,7 @@ func ExampleError() {
 	defer client.Close()
 
 	_, err := client.NewPublisher(ctx, "no-such-stream", meridian.PublisherOptions{})
-	var clientErr *meridian.Error
-	if errors.As(err, &clientErr) && clientErr.Reason == meridian.ReasonStreamNotFound {
+	if clientErr, ok := errors.AsType[*meridian.Error](err); ok && clientErr.Reason == meridian.ReasonStreamNotFound {
 		fmt.Println(clientErr.Advice)
 	}
 	// Output: Create the stream, or correct its name. A new stream can take a moment to appear on all nodes.

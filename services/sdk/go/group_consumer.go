@@ -13,8 +13,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"google.golang.org/grpc/codes"
 
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
@@ -163,14 +163,10 @@ func (c *Client) NewGroupConsumer(stream, group string, options GroupOptions) (*
 	if err != nil {
 		return nil, err
 	}
-	id, err := uuid.NewRandom()
-	if err != nil {
-		return nil, err
-	}
 	// The hostname is only informational, so an error is ignored.
 	host, _ := os.Hostname()
 	return &GroupConsumer{
-		client: c, name: stream, group: group, options: options, start: start, id: id.String(), host: host,
+		client: c, name: stream, group: group, options: options, start: start, id: uuid.New().String(), host: host,
 		committing: make(chan struct{}, 1),
 		member:     newMember(options.SessionTimeout, options.MaxHandling, options.ManualCommit),
 		interrupt:  func() {}, wake: func() {},

@@ -101,8 +101,7 @@ func outcomeOf(ctx context.Context, err error) *meridianv1.Settlement {
 	}
 	reason = strings.ToValidUTF8(reason[:min(len(reason), maxReasonBytes)], "")
 	back := &meridianv1.GiveBack{Reason: reason}
-	var outcome *outcomeError
-	if errors.As(err, &outcome) {
+	if outcome, ok := errors.AsType[*outcomeError](err); ok {
 		if outcome.isRejected {
 			return &meridianv1.Settlement{Outcome: &meridianv1.Settlement_Reject{Reject: reason}}
 		}

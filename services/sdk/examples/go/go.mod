@@ -1,7 +1,7 @@
 // A module of its own, in the place that `go_package` of proto/ names.
 module meridian.internal/sdk/go
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	google.golang.org/grpc/cmd/protoc-gen-go-grpc

@@ -5,8 +5,8 @@ package meridiantest
 import (
 	"context"
 	"strconv"
+	"uuid"
 
-	"github.com/google/uuid"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
@@ -34,7 +34,7 @@ func (n *node) RegisterSchema(ctx context.Context, request *meridianv1.RegisterS
 		return &meridianv1.RegisterSchemaResponse{Version: found.GetVersion()}, nil
 	}
 	added := &meridianv1.SchemaVersion{
-		Subject: request.GetSubject(), Version: 1, Id: uint32(len(n.schemas)) + 1, Guid: uuid.NewString(), Schema: request.GetSchema(),
+		Subject: request.GetSubject(), Version: 1, Id: uint32(len(n.schemas)) + 1, Guid: uuid.New().String(), Schema: request.GetSchema(),
 	}
 	for _, version := range n.schemas {
 		if version.GetSubject() == added.GetSubject() {

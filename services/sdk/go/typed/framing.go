@@ -6,8 +6,7 @@ package typed
 import (
 	"encoding/binary"
 	"errors"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
@@ -27,7 +26,7 @@ type schemaID struct {
 
 func (id schemaID) request(tenant, subject string) *meridianv1.GetSchemaRequest {
 	request := &meridianv1.GetSchemaRequest{Tenant: tenant, Subject: subject, Id: id.number, Serialized: true}
-	if id.guid != uuid.Nil {
+	if id.guid != uuid.Nil() {
 		request.Guid = id.guid.String()
 	}
 	return request

@@ -6,8 +6,8 @@ import (
 	"errors"
 	"slices"
 	"testing"
+	"uuid"
 
-	"github.com/google/uuid"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/descriptorpb"
 )

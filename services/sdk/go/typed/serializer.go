@@ -9,8 +9,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	meridian "meridian.internal/meridian.git/services/sdk/go"
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"

@@ -1,7 +1,7 @@
 // Apart from the client's module: who uses that needs none of this.
 module meridian.internal/meridian.git/services/sdk/go/internal/generate
 
-go 1.26.0
+go 1.27.0
 
 tool (
 	google.golang.org/grpc/cmd/protoc-gen-go-grpc

@@ -1,5 +1,5 @@
 module meridian.internal/terraform/cloud
 
-go 1.26.0
+go 1.27.0
 
-require go.yaml.in/yaml/v3 v3.0.4
+require go.yaml.in/yaml/v4 v4.0.0

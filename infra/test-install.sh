@@ -75,7 +75,7 @@ java)
     rm -rf checkout
     echo "<project><modelVersion>4.0.0</modelVersion><groupId>example</groupId><artifactId>app</artifactId><version>1</version>
         <dependencies>$(first_block xml java.md)</dependencies></project>" >pom.xml
-    mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory=lib
+    mvn -q -B org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies -DoutputDirectory=lib
     awk -v dir="$work" -f "$repository/services/sdk/java/tools/guide.awk" "$repository/docs/develop/java.md"
     start_cluster
     java -cp "$(printf '%s:' lib/*.jar)" Example1.java

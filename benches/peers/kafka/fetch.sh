@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Downloads Kafka's jars into a directory, unless it exists, and prints its path as the last line.
 # Usage: fetch.sh [DIRECTORY]. The default is a directory in $MERIDIAN_BUILD/peers that is specific to this pom.xml.
-# Requires Maven, access to its configured registry, and Java 17 or later.
+# Requires Maven 3.10, access to its configured registry, and Java 25 or later.
 set -euo pipefail
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 
@@ -10,7 +10,7 @@ sum=$(cksum <"$here/pom.xml")
 folder=${1:-${MERIDIAN_BUILD:-$HOME/.cache/meridian}/peers/kafka-$version-${sum%% *}}
 
 if [[ ! -d "$folder" ]]; then
-    command -v mvn >/dev/null || { echo 'fetch: no mvn found: apt-get install maven openjdk-17-jre-headless' >&2; exit 1; }
+    command -v mvn >/dev/null || { echo 'fetch: no mvn found: install Maven 3.10 and JDK 25' >&2; exit 1; }
     mkdir -p "$(dirname "$folder")"
     # Download into a temporary directory and rename it at the end, so that a failed download is not mistaken for a complete one.
     fresh=$(mktemp -d "$folder.XXXXXX")

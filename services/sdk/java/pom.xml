@@ -14,12 +14,12 @@
   </licenses>
 
   <properties>
-    <maven.compiler.release>17</maven.compiler.release>
+    <maven.compiler.release>25</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <project.build.outputTimestamp>2026-01-01T00:00:00Z</project.build.outputTimestamp>
     <target.dir>${project.basedir}/target</target.dir>
-    <grpc.version>1.85.1</grpc.version>
-    <protobuf.version>4.36.2</protobuf.version>
+    <grpc.version>1.86.0</grpc.version>
+    <protobuf.version>4.37.1</protobuf.version>
   </properties>
 
   <!-- List each bundled library, including transitive ones, in src/main/resources/META-INF/NOTICE. -->
@@ -45,16 +45,16 @@
       <artifactId>gson</artifactId>
       <version>2.15.0</version>
     </dependency>
-    <!-- LZ4, Snappy and Zstandard in pure Java. Native codecs cannot be relocated. -->
+    <!-- LZ4, Snappy and Zstandard. Only the Java codecs are bundled: the native ones would need the application to enable native access. -->
     <dependency>
       <groupId>io.airlift</groupId>
-      <artifactId>aircompressor</artifactId>
-      <version>2.0.3</version>
+      <artifactId>aircompressor-v3</artifactId>
+      <version>3.18</version>
     </dependency>
     <dependency>
       <groupId>io.opentelemetry</groupId>
       <artifactId>opentelemetry-api</artifactId>
-      <version>1.58.0</version>
+      <version>1.69.1</version>
       <scope>provided</scope>
       <optional>true</optional>
     </dependency>
@@ -64,11 +64,32 @@
     <directory>${target.dir}</directory>
     <plugins>
       <plugin>
+        <artifactId>maven-enforcer-plugin</artifactId>
+        <version>3.8.0</version>
+        <configuration>
+          <rules>
+            <requireMavenVersion>
+              <version>[3.10,)</version>
+            </requireMavenVersion>
+            <requireJavaVersion>
+              <version>[${maven.compiler.release},)</version>
+            </requireJavaVersion>
+          </rules>
+        </configuration>
+        <executions>
+          <execution>
+            <goals>
+              <goal>enforce</goal>
+            </goals>
+          </execution>
+        </executions>
+      </plugin>
+      <plugin>
         <groupId>io.github.ascopes</groupId>
         <artifactId>protobuf-maven-plugin</artifactId>
-        <version>3.10.3</version>
+        <version>5.1.14</version>
         <configuration>
-          <protocVersion>${protobuf.version}</protocVersion>
+          <protoc>${protobuf.version}</protoc>
           <liteOnly>true</liteOnly>
           <embedSourcesInClassOutputs>false</embedSourcesInClassOutputs>
           <sourceDirectories>
@@ -90,11 +111,11 @@
       </plugin>
       <plugin>
         <artifactId>maven-resources-plugin</artifactId>
-        <version>3.3.1</version>
+        <version>3.5.0</version>
       </plugin>
       <plugin>
         <artifactId>maven-compiler-plugin</artifactId>
-        <version>3.14.1</version>
+        <version>3.16.0</version>
         <configuration>
           <compilerArgs>
             <arg>-Xlint:all</arg>
@@ -109,7 +130,7 @@
       </plugin>
       <plugin>
         <artifactId>maven-surefire-plugin</artifactId>
-        <version>3.5.4</version>
+        <version>3.7.0</version>
         <executions>
           <execution>
             <id>default-test</id>
@@ -119,7 +140,7 @@
       </plugin>
       <plugin>
         <artifactId>maven-jar-plugin</artifactId>
-        <version>3.4.2</version>
+        <version>3.5.1</version>
         <configuration>
           <!-- Otherwise a second build would shade the shaded jar. -->
           <forceCreation>true</forceCreation>
@@ -132,7 +153,7 @@
       </plugin>
       <plugin>
         <artifactId>maven-install-plugin</artifactId>
-        <version>3.1.4</version>
+        <version>3.2.0</version>
       </plugin>
       <plugin>
         <artifactId>maven-shade-plugin</artifactId>
@@ -165,6 +186,13 @@
                 <exclude>META-INF/maven/com.*/**</exclude>
                 <exclude>META-INF/maven/io.*/**</exclude>
                 <exclude>META-INF/maven/org.*/**</exclude>
+              </excludes>
+            </filter>
+            <filter>
+              <artifact>io.airlift:aircompressor-v3</artifact>
+              <!-- Its native libraries. -->
+              <excludes>
+                <exclude>aircompressor/**</exclude>
               </excludes>
             </filter>
           </filters>

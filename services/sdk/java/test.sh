@@ -49,7 +49,7 @@ cached() {
 
 download() {
     rm -rf "$2"
-    mvn -q -B -f "$1" org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies -DoutputDirectory="$2"
+    mvn -q -B -f "$1" org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy-dependencies -DoutputDirectory="$2"
 }
 
 build_jar() {
@@ -93,7 +93,7 @@ package() {
     mkdir -p "$1"
     cp "$jar" "$out/target/$name.pom" "$1"
     jar cf "$1/$name-sources.jar" -C src/main/java .
-    javadoc "${quick[@]/#/-J}" -quiet -notimestamp -encoding UTF-8 -Xdoclint:all,-missing -Werror -d "$1/docs" \
+    javadoc "${quick[@]/#/-J}" -quiet -notimestamp --no-fonts -encoding UTF-8 -Xdoclint:all,-missing -Werror -d "$1/docs" \
         -cp "$out/target/classes:$out/main-jars/*" src/main/java/meridian/client/*.java
     jar cf "$1/$name-javadoc.jar" -C "$1/docs" .
 }
@@ -126,7 +126,7 @@ install)
     awk -v dir="$work/app" -f tools/guide.awk "$root/docs/develop/java.md"
     start_cluster
     cd "$work/app"
-    mvn -q -B org.apache.maven.plugins:maven-install-plugin:3.1.4:install-file -Dfile="$work/package/$name.jar" -DpomFile="$work/package/$name.pom"
+    mvn -q -B org.apache.maven.plugins:maven-install-plugin:3.2.0:install-file -Dfile="$work/package/$name.jar" -DpomFile="$work/package/$name.pom"
     download pom.xml "$work/app/lib"
     java "${quick[@]}" -cp "lib/$name.jar" Example1.java
     java "${quick[@]}" -cp "$(printf '%s:' lib/[!m]*.jar)lib/$name.jar" Example1.java

@@ -8,6 +8,7 @@
   <packaging>pom</packaging>
 
   <properties>
+    <!-- Must be in the minor release that flink-connector-kafka is built for, which is the suffix of its version. -->
     <flink.version>2.2.0</flink.version>
   </properties>
 
@@ -39,10 +40,16 @@
       <artifactId>flink-connector-kafka</artifactId>
       <version>5.0.0-2.2</version>
     </dependency>
+    <!-- Overrides the transitive SLF4J 1.7, which cannot load a 2.0 provider. -->
+    <dependency>
+      <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-api</artifactId>
+      <version>2.0.20</version>
+    </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>2.0.20</version>
     </dependency>
   </dependencies>
 
@@ -51,7 +58,7 @@
       <plugin>
         <groupId>org.apache.maven.plugins</groupId>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
       </plugin>
     </plugins>
   </build>

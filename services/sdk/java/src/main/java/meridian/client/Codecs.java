@@ -1,12 +1,12 @@
 package meridian.client;
 
-import io.airlift.compress.Compressor;
-import io.airlift.compress.lz4.Lz4Compressor;
-import io.airlift.compress.lz4.Lz4Decompressor;
-import io.airlift.compress.snappy.SnappyCompressor;
-import io.airlift.compress.snappy.SnappyDecompressor;
-import io.airlift.compress.zstd.ZstdCompressor;
-import io.airlift.compress.zstd.ZstdInputStream;
+import io.airlift.compress.v3.Compressor;
+import io.airlift.compress.v3.lz4.Lz4JavaCompressor;
+import io.airlift.compress.v3.lz4.Lz4JavaDecompressor;
+import io.airlift.compress.v3.snappy.SnappyJavaCompressor;
+import io.airlift.compress.v3.snappy.SnappyJavaDecompressor;
+import io.airlift.compress.v3.zstd.ZstdJavaCompressor;
+import io.airlift.compress.v3.zstd.ZstdInputStream;
 import java.io.ByteArrayInputStream;
 import java.io.ByteArrayOutputStream;
 import java.io.IOException;
@@ -45,13 +45,13 @@ final class Codecs {
     if (codec == Compression.LZ4) {
       return compressLz4(plain, start, end);
     }
-    Compressor compressor = codec == Compression.SNAPPY ? new SnappyCompressor() : new ZstdCompressor();
+    Compressor compressor = codec == Compression.SNAPPY ? new SnappyJavaCompressor() : new ZstdJavaCompressor();
     byte[] out = new byte[start + compressor.maxCompressedLength(length)];
     return ByteBuffer.wrap(out, 0, start + compressor.compress(plain, start, length, out, start, out.length - start));
   }
 
   private static ByteBuffer compressLz4(byte[] plain, int start, int end) {
-    Compressor compressor = new Lz4Compressor();
+    Compressor compressor = new Lz4JavaCompressor();
     // The margin covers the frame's header and end mark, each block's length, and the worst case of the last block.
     ByteBuffer out = ByteBuffer.allocate(end + end / 128 + 64).order(ByteOrder.LITTLE_ENDIAN).position(start).put(LZ4_HEADER);
     for (int from = start; from < end; from += LZ4_BLOCK_BYTES) {
@@ -95,7 +95,7 @@ final class Codecs {
       if (header < 0) {
         out.put(in.array(), in.position(), size);
       } else {
-        int length = new Lz4Decompressor().decompress(in.array(), in.position(), size, out.array(), out.position(), out.remaining());
+        int length = new Lz4JavaDecompressor().decompress(in.array(), in.position(), size, out.array(), out.position(), out.remaining());
         out.position(out.position() + length);
       }
       in.position(in.position() + size + blockChecksumBytes);
@@ -106,12 +106,13 @@ final class Codecs {
   /** Reads one raw block, or snappy-java's framing: a 16-byte header and length-prefixed blocks. */
   private static ByteBuffer decompressSnappy(ByteBuffer in) throws IOException {
     boolean isFramed = in.limit() >= 16 && in.getLong(0) == JAVA_SNAPPY_MAGIC;
+    SnappyJavaDecompressor decompressor = new SnappyJavaDecompressor();
     ByteBuffer out = ByteBuffer.allocate(0);
     in.position(isFramed ? 16 : 0);
     while (in.hasRemaining()) {
       int size = isFramed ? in.getInt() : in.remaining();
-      out = reserve(out, SnappyDecompressor.getUncompressedLength(in.array(), in.position()));
-      int length = new SnappyDecompressor().decompress(in.array(), in.position(), size, out.array(), out.position(), out.remaining());
+      out = reserve(out, decompressor.getUncompressedLength(in.array(), in.position()));
+      int length = decompressor.decompress(in.array(), in.position(), size, out.array(), out.position(), out.remaining());
       out.position(out.position() + length);
       in.position(in.position() + size);
     }

@@ -62,7 +62,7 @@ public final class ConsumedEvent {
 
   /** Returns the last header with this name. */
   public Optional<Header> header(String name) {
-    return event.headers.stream().filter(header -> header.name().equals(name)).reduce((earlier, later) -> later);
+    return event.headers.stream().filter(header -> header.name().equals(name)).reduce((_, later) -> later);
   }
 
   public Instant time() {

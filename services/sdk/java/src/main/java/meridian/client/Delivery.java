@@ -34,7 +34,7 @@ final class Delivery<T> extends CompletableFuture<T> {
   /** Returns a future that completes with this one, without counting as an observer. */
   CompletableFuture<Void> settled() {
     CompletableFuture<Void> settled = new CompletableFuture<>();
-    super.handle((result, error) -> settled.complete(null));
+    super.handle((_, _) -> settled.complete(null));
     return settled;
   }
 

@@ -20,8 +20,8 @@ final class FilterFailureLog implements Consumer<FilterFailure> {
     count += failure.offsets().size();
     if (!failure.offsets().isEmpty() && Time.nowMs() >= nextWarningMs) {
       nextWarningMs = Time.nowMs() + WARNING_INTERVAL_MS;
-      Errors.LOG.log(Level.WARNING, "cannot evaluate the filter on offset " + failure.offsets().get(0) + " of lane " + failure.lane() + " of stream "
-          + stream + ": " + failure.reason() + "; undelivered events so far: " + count + "; set onFilterFailure to see each one");
+      Errors.LOG.log(Level.WARNING, "cannot evaluate the filter on offset " + failure.offsets().getFirst() + " of lane " + failure.lane()
+          + " of stream " + stream + ": " + failure.reason() + "; undelivered events so far: " + count + "; set onFilterFailure to see each one");
     }
   }
 }

@@ -42,7 +42,7 @@ final class Nodes {
 
   Nodes(Map<Endpoint, String> endpoints) {
     endpoints.forEach((endpoint, region) -> all.add(new Node(endpoint, region.isEmpty() ? null : region)));
-    first = all.get(0);
+    first = all.getFirst();
     current = first;
   }
 

@@ -251,7 +251,7 @@ final class Sender implements Runnable {
   /** Keeps the events of a restricted stream from being sent to a region that must not see them. */
   private void checkRegion(Node node, List<StreamRegion.State> states) {
     List<StreamRegion> rows = fetchStream(node).getRegionsList();
-    String allowed = String.join(",", rows.stream().filter(row -> row.getState() == states.get(0)).map(StreamRegion::getName).toList());
+    String allowed = String.join(",", rows.stream().filter(row -> row.getState() == states.getFirst()).map(StreamRegion::getName).toList());
     if (!allowed.isEmpty() && rows.stream().noneMatch(row -> row.getName().equals(node.region) && states.contains(row.getState()))) {
       throw new MeridianException(Code.FAILED_PRECONDITION, "PLACEMENT_REFUSED", "stream " + options.template().getStream().getStream()
           + " is not stored in region " + node.region + "; add an endpoint in one of its regions: " + allowed,

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the web console and the manual into services/console/web/dist if a source file has changed.
-# The binary embeds that directory. Installs Node.js and mdBook if they are missing.
+# The binary embeds that directory. Requires Node.js 26 or later. Installs mdBook if it is missing.
 # Only `console.sh release` checks all of the manual's sources, because each new dist recompiles the node.
 set -euo pipefail
 cd "$(dirname "$0")/../services/console/web"
@@ -21,9 +21,9 @@ newer() {
 }
 [[ ! -f "$built" || ! -f "$manual_sources" || -n "$(newer)" ]] || exit 0
 
-../../../infra/package/tools.sh node=nodejs npm=npm
-if ! node -e 'const [major, minor] = process.versions.node.split("."); process.exit(major > 20 || (major == 20 && minor >= 19) ? 0 : 1)'; then
-    echo "console: the build requires Node.js 20.19 or later, but found $(node --version). Install a newer version
+node_version=$(node --version 2>/dev/null) || node_version=none
+if [[ ! "$node_version" =~ ^v([0-9]+) ]] || ((BASH_REMATCH[1] < 26)) || ! command -v npm >/dev/null; then
+    echo "console: the build requires Node.js 26 or later with npm (Node.js found: $node_version). Install it
 (https://nodejs.org), or run infra/console.sh on another machine and copy its services/console/web/dist here." >&2
     exit 1
 fi

@@ -29,9 +29,11 @@ export class TestProvider {
   readonly issuer: string;
   /** How far the clock that dates the next service token is ahead. */
   #clockOffsetSeconds = 0;
+  readonly #server: Server;
   #provider: Provider;
 
-  private constructor(private readonly server: Server) {
+  private constructor(server: Server) {
+    this.#server = server;
     this.issuer = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
     this.#provider = this.#createProvider();
     server.on('request', (request, response) => {
@@ -72,9 +74,9 @@ export class TestProvider {
   }
 
   async stop(): Promise<void> {
-    if (!this.server.listening) return;
-    const closed = once(this.server.close(), 'close');
-    this.server.closeAllConnections();
+    if (!this.#server.listening) return;
+    const closed = once(this.#server.close(), 'close');
+    this.#server.closeAllConnections();
     await closed;
   }
 

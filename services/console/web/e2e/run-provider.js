@@ -1,16 +1,12 @@
 // Runs the test provider until Ctrl-C, for trying single sign-on by hand: `node e2e/run-provider.js [PORT]`.
 
-import { join } from 'node:path';
-import { runnerImport } from 'vite';
+import { SERVICE_ID, TestProvider } from './provider.ts';
 
-const { module } = await runnerImport(join(import.meta.dirname, 'provider.ts'));
-const provider = await module.TestProvider.start(Number(process.argv[2] ?? 7700));
+const provider = await TestProvider.start(Number(process.argv[2] ?? 7700));
 provider.users.set('ada@example.com', { groups: ['Platform Admins', '/payments'] });
 provider.users.set('bob@example.com', { groups: [] });
 
 console.log(`Add this to node.toml, and set auth.required = true:\n\n${provider.nodeSettings}`);
 for (const [email, { groups }] of provider.users)
   console.log(`${email} has the groups ${JSON.stringify(groups)}`);
-console.log(
-  `\nA token for service:${module.SERVICE_ID}, valid for 5 minutes:\n${await provider.serviceToken()}`,
-);
+console.log(`\nA token for service:${SERVICE_ID}, valid for 5 minutes:\n${await provider.serviceToken()}`);

@@ -112,7 +112,8 @@ export function toRecord<V>(event: NewEvent<V>, serialize?: (value: V) => Uint8A
     timestamp: inRange('timestamp', time, 0, MAX_TIMESTAMP, 'INVALID_ARGUMENT'),
   };
   if (!headers && deliverAt === undefined) return record;
-  const pairs: Iterable<unknown> = Symbol.iterator in Object(headers) ? (headers as []) : Object.entries(headers ?? {});
+  const pairs: Iterable<unknown> =
+    Symbol.iterator in (Object(headers) as object) ? (headers as []) : Object.entries(headers ?? {});
   for (const pair of pairs) {
     if (!Array.isArray(pair) || typeof pair[0] !== 'string') {
       throw invalid('invalid headers: expected an object, or a list of [name, value] pairs');

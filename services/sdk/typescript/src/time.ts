@@ -101,15 +101,14 @@ export function yieldIfBusy(): Promise<void> | undefined {
 
 /** Wakes the tasks that wait for a change of state. */
 export class Notifier {
-  #next: Promise<void> | undefined;
-  #resolve: (() => void) | undefined;
+  #next: PromiseWithResolvers<void> | undefined;
 
   wait(): Promise<void> {
-    return (this.#next ??= new Promise((resolve) => (this.#resolve = resolve)));
+    return (this.#next ??= Promise.withResolvers()).promise;
   }
 
   notify(): void {
-    this.#resolve?.();
-    this.#next = this.#resolve = undefined;
+    this.#next?.resolve();
+    this.#next = undefined;
   }
 }

@@ -34,6 +34,7 @@ export function injectTrace({ headers }: EventRecord): void {
 export function spanOf(event: { readonly headers: Header[] }): RemoteSpan | undefined {
   const [, traceId, spanId, flags] = TRACEPARENT.exec(header(event, 'traceparent')?.toString() ?? '') ?? [];
   if (!traceId || !spanId || !flags) return undefined;
+  // eslint-disable-next-line @typescript-eslint/no-deprecated -- The replacement would require OpenTelemetry's SDK.
   const traceState = api?.createTraceState(header(event, 'tracestate')?.toString());
   return { traceId, spanId, traceFlags: parseInt(flags, 16), isRemote: true, ...(traceState && { traceState }) };
 }

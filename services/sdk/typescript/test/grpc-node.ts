@@ -52,7 +52,7 @@ export async function startGrpcNode(t: TestContext, maxConcurrentStreams = 100) 
         ...options,
       }),
   };
-  server.on('stream', (stream, headers) => {
+  server.on('stream', (stream: ServerHttp2Stream, headers: IncomingHttpHeaders) => {
     stream.on('error', () => undefined);
     if (stream.destroyed || node.intercept?.(stream, headers)) return;
     const { calls } = node;

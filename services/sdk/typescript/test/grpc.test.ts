@@ -29,6 +29,7 @@ test("a proxy's failures are retried, and a node's errors are not", async (t) =>
       (code) => (stream: ServerHttp2Stream) => stream.close(code),
     ),
     (stream) => refuse(stream, { ':status': 204, 'grpc-status': 14, 'grpc-message': '100% busy' }),
+    (stream) => refuse(stream, { 'grpc-status': 9, 'grpc-message': '100% full' }),
     (stream) => stream.session?.destroy(),
     // A message counts only with the status OK.
     (stream) => respond(stream),

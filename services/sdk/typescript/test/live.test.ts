@@ -66,15 +66,15 @@ test('live', { skip: !process.env.MERIDIAN_BIN }, async (t) => {
       Array.from({ length: 2000 }, (_, n) => Buffer.concat([randomBytes(n % 300), Buffer.alloc(n % 290, n)])),
     );
     const values = [null, Buffer.of(), mixed, Buffer.concat([randomBytes(140_000), Buffer.alloc(200_000)])];
-    for (const compression of ['none', 'gzip', 'lz4'] as const) {
+    for (const compression of ['none', 'gzip', 'lz4', 'zstd'] as const) {
       await using publisher = await client.publisher('codecs', { compression, regions: 1 });
       const [ack] = await Promise.all(values.map((value) => publisher.publish({ value })));
       assert.deepEqual(await client.awaitDurable('codecs', ack!, 1, 30_000), ['us']);
     }
-    const events = await collect(client.consumer('codecs', { prefetchBytes: 1000 }), 12);
+    const events = await collect(client.consumer('codecs', { prefetchBytes: 1000 }), 16);
     assert.deepEqual(
       events.map(({ value }) => value),
-      [...values, ...values, ...values],
+      [...values, ...values, ...values, ...values],
     );
   });
 

@@ -27,10 +27,7 @@ const SEVERITIES = ['bad', 'busy', 'quiet'] as const;
 
 /** The page that shows the details of a problem. */
 export type ProblemTarget =
-  | { region: string }
-  | { link: string }
-  | { gapsOf: string }
-  | { health: 'stalled' };
+  { region: string } | { link: string } | { gapsOf: string } | { health: 'stalled' };
 
 export interface Problem {
   tone: (typeof SEVERITIES)[number];

@@ -34,7 +34,7 @@ export interface ReadOptions<V> extends SchemaOptions<V>, GapOptions, FilterOpti
   retryTimeoutMs?: number | undefined;
 }
 
-const hasCursor = (from: unknown): from is { cursor: string | undefined } => 'cursor' in Object(from);
+const hasCursor = (from: unknown): from is { cursor: string | undefined } => 'cursor' in (Object(from) as object);
 
 /** Converts a start position to the `from` field of a request. */
 export function startOf(from: Start = 'start') {

@@ -8,7 +8,7 @@ import { compressLz4 } from './lz4.js';
 
 const HEADER_BYTES = 61;
 
-/** A compression codec for batches. `zstd` needs Node.js 22.15 or later. */
+/** A compression codec for batches. */
 export type Compression = 'none' | 'gzip' | 'lz4' | 'zstd';
 
 export interface Codec {
@@ -17,13 +17,12 @@ export interface Codec {
 }
 
 export function codecOf(name: Compression): Codec {
-  const zstd = (zlib as { zstdCompressSync?: Codec['compress'] }).zstdCompressSync;
   const codecs = new Map<string, Codec>([
     ['none', { id: 0, compress: (data) => data }],
     ['gzip', { id: 1, compress: (data) => zlib.gzipSync(data, { level: 1 }) }],
     ['lz4', { id: 3, compress: compressLz4 }],
+    ['zstd', { id: 4, compress: (data) => zlib.zstdCompressSync(data) }],
   ]);
-  if (zstd) codecs.set('zstd', { id: 4, compress: zstd });
   const codec = codecs.get(name);
   if (codec) return codec;
   throw settingsError(`unsupported compression ${name}: use one of ${[...codecs.keys()].join(', ')}`);

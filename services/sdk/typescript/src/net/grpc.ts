@@ -11,7 +11,7 @@ import { createMethodUrl, transformSplitEnvelope, type UniversalClientResponse }
 import { requestHeader, validateTrailer } from '@connectrpc/connect/protocol-grpc';
 import type { Credentials } from '../config/credentials.js';
 import { retryableRejection } from '../config/tokens.js';
-import { closedError, interrupted, MeridianError, protocolError } from '../errors.js';
+import { closedError, MeridianError, protocolError } from '../errors.js';
 import { ClusterService } from '../gen/meridian/v1/cluster_pb.js';
 import { Notifier } from '../time.js';
 import { BootstrapPin } from './bootstrap.js';
@@ -163,9 +163,6 @@ class GrpcCall implements RawCall {
     const url = createMethodUrl(this.endpoint, this.method);
     const request = (method: string, path: string, headers: object) => {
       const stream = connection.request({ ...headers, ':method': method, ':path': path });
-      // Connect would wait forever for a stream that closes without a response and without an error code.
-      const onClose = () => setImmediate(() => this.end(interrupted(`${this.endpoint} closed the call`)));
-      stream.once('close', onClose).once('response', () => stream.off('close', onClose));
       if (!this.isEnded) this.listener.onOpen();
       return Promise.resolve(stream);
     };

@@ -46,6 +46,8 @@ function errorOfStatus(fields: Headers, header: Headers): MeridianError | undefi
   try {
     const status = findTrailerError(fields);
     if (!status) return undefined;
+    // Connect accepts a malformed message. Throw for one, so that the call is retried whatever its status code is.
+    if (!fields.has('grpc-status-details-bin')) decodeURIComponent(fields.get('grpc-message') ?? '');
     const message = status.rawMessage || `received gRPC status ${Code[status.code]}`;
     const retryable = RETRYABLE_CODES.includes(status.code);
     const detail = (type: string) =>

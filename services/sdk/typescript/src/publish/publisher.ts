@@ -135,7 +135,9 @@ export class Publisher<V = Bytes> implements AsyncDisposable {
   /** Publishes without a time limit for this event. `progressTimeoutMs` still applies. */
   publish(event: NewEvent<V>): Promise<Ack>;
   publish(event: NewEvent<V>, options?: PublishOptions): Promise<Ack> {
-    const delivery = new Delivery(this.#failures, (event as NewEvent<V> | undefined)?.partition ?? undefined);
+    // JavaScript callers can omit the event, or pass a null partition.
+    const partition = (event as { partition?: number | null } | undefined)?.partition ?? undefined;
+    const delivery = new Delivery(this.#failures, partition);
     try {
       this.#enqueue(event, delivery, options?.timeoutMs ?? Infinity);
     } catch (error) {

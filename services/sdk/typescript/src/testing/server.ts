@@ -91,7 +91,7 @@ export class MemoryServer {
       const end = (error?: MeridianError) => calls.delete(end) && listener.onEnd(error);
       calls.add(end);
       setImmediate(() => calls.has(end) && listener.onOpen());
-      const responder: Responder<never> = {
+      const responder: Responder<Record<string, unknown>> = {
         send: (response) => {
           if (calls.has(end)) listener.onMessage(Buffer.from(toBinary(method.output, create(method.output, response))));
           if (method.methodKind === 'unary') end();

@@ -35,9 +35,7 @@ export interface SearchState {
 }
 
 export type SearchAction =
-  | SearchUpdate
-  | { case: 'start'; isFollowing: boolean }
-  | { case: 'stop'; error?: unknown };
+  SearchUpdate | { case: 'start'; isFollowing: boolean } | { case: 'stop'; error?: unknown };
 
 export const INITIAL_SEARCH: SearchState = {
   phase: 'searching',

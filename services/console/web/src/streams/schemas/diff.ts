@@ -28,7 +28,7 @@ export function diffLines(before: readonly string[], after: readonly string[]): 
   };
   for (const line of before.slice(0, start)) push('unchanged', line);
   const common = commonLengths(removed, added);
-  for (let i = 0, j = 0; i < removed.length || j < added.length; ) {
+  for (let i = 0, j = 0; i < removed.length || j < added.length;) {
     if (removed[i] === added[j]) {
       push('unchanged', removed[i++]);
       j += 1;

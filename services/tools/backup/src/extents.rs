@@ -52,13 +52,22 @@ impl LaneRanges {
     }
 
     /// Counts the events that a region still retains and that are older than these ranges. For a lane without a range,
-    /// counts the retained events before the lane's offset in `end`.
-    pub fn count_older_retained_events(&self, end: &Cursor, retained: &[v1::KeptLane]) -> u64 {
+    /// counts the retained events before the lane's offset in `end`. The region does not have the events of its `gaps`.
+    pub fn count_older_retained_events(
+        &self,
+        end: &Cursor,
+        retained: &[v1::KeptLane],
+        gaps: &[v1::RegionGap],
+    ) -> u64 {
         let older_event_counts = retained.iter().filter_map(|retained| {
             let lane = Lane::try_from(retained.lane.as_ref()?).ok()?;
             let start_offset = self.start(lane).unwrap_or_else(|| end.next(lane.origin, lane.partition));
             // Count only the events that are still retained, not those that are about to be deleted.
-            Some(start_offset.min(Offset(retained.next)).count_since(Offset(retained.kept_from)))
+            let (first, next) = (Offset(retained.kept_from), start_offset.min(Offset(retained.next)));
+            let lane_gaps = gaps.iter().filter(|gap| gap.lane == retained.lane);
+            let missing =
+                lane_gaps.map(|gap| next.min(Offset(gap.next)).count_since(first.max(Offset(gap.first))));
+            Some(next.count_since(first).saturating_sub(missing.sum()))
         });
         older_event_counts.sum()
     }
@@ -208,22 +217,35 @@ mod tests {
         );
         let backed_up_ranges = lane_ranges(&[(0, 60, 100)]);
         assert_eq!(
-            backed_up_ranges.count_older_retained_events(&end_cursor, &[retained_lane(0, 60, 100)]),
+            backed_up_ranges.count_older_retained_events(&end_cursor, &[retained_lane(0, 60, 100)], &[]),
             0
         );
         assert_eq!(
             backed_up_ranges.count_older_retained_events(
                 &end_cursor,
-                &[retained_lane(0, 20, 130), retained_lane(1, 0, 50)]
+                &[retained_lane(0, 20, 130), retained_lane(1, 0, 50)],
+                &[]
             ),
             40 + 50
+        );
+        let gap = |partition, first, next| v1::RegionGap {
+            lane: Some(lane(partition).to_lane(stream).into()),
+            first,
+            next,
+            ..v1::RegionGap::default()
+        };
+        let gaps = [gap(0, 10, 25), gap(0, 50, 90), gap(1, 0, 50)];
+        assert_eq!(
+            backed_up_ranges.count_older_retained_events(&end_cursor, &[retained_lane(0, 20, 130)], &gaps),
+            25
         );
         // Events after the backup's end cursor, which were mirrored too late for the backup, are not counted by
         // `count_older_retained_events`.
         assert_eq!(
             backed_up_ranges.count_older_retained_events(
                 &end_cursor,
-                &[retained_lane(1, 50, 70), retained_lane(2, 0, 9)]
+                &[retained_lane(1, 50, 70), retained_lane(2, 0, 9)],
+                &[]
             ),
             0
         );

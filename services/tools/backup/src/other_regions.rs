@@ -91,7 +91,15 @@ async fn count_older_events(
     };
     let event_count = match response.map_err(BackupError::from) {
         Ok(response) if response.stream_id == end_cursor.stream.0 => {
-            retained_ranges.count_older_retained_events(&end_cursor, &response.lanes)
+            let count =
+                |gaps: &[_]| retained_ranges.count_older_retained_events(&end_cursor, &response.lanes, gaps);
+            match count(&[]) {
+                0 => 0,
+                upper_bound => match timeout(REGION_RESPONSE_TIMEOUT, admin.list_gaps()).await {
+                    Ok(Ok(gaps)) => count(&gaps),
+                    _ => upper_bound,
+                },
+            }
         }
         Ok(_) => 0,
         // Do not warn about older events if the stream was deleted or the client lacks permission.

@@ -17,8 +17,7 @@ void set_option(rd_kafka_conf_t *config, const char *name, const char *value) {
 }
 
 // librdkafka retries after most errors, such as a lost connection. Exit on those that a retry is unlikely to fix.
-static void on_error(rd_kafka_t *client, int code, const char *reason, void *opaque) {
-    (void)opaque;
+static void on_error(rd_kafka_t *client, int code, const char *reason, void *) {
     if (code == RD_KAFKA_RESP_ERR__FATAL) {
         char cause[512];
         rd_kafka_fatal_error(client, cause, sizeof cause);
@@ -32,24 +31,24 @@ static void on_error(rd_kafka_t *client, int code, const char *reason, void *opa
 
 static const char *nonempty_variable(const char *name) {
     const char *value = getenv(name);
-    return value != NULL && value[0] != '\0' ? value : NULL;
+    return value != nullptr && value[0] != '\0' ? value : nullptr;
 }
 
 rd_kafka_conf_t *new_config(const char *brokers) {
     const char *ca_file = nonempty_variable("MERIDIAN_TLS_CA");
     const char *api_key = nonempty_variable("MERIDIAN_API_KEY");
-    if (api_key != NULL && ca_file == NULL) {
+    if (api_key != nullptr && ca_file == nullptr) {
         fail("MERIDIAN_API_KEY", "refusing to send the key without TLS; set MERIDIAN_TLS_CA");
     }
 
     rd_kafka_conf_t *config = rd_kafka_conf_new();
     rd_kafka_conf_set_error_cb(config, on_error);
     set_option(config, "bootstrap.servers", brokers);
-    if (ca_file != NULL) {
-        set_option(config, "security.protocol", api_key != NULL ? "SASL_SSL" : "SSL");
+    if (ca_file != nullptr) {
+        set_option(config, "security.protocol", api_key != nullptr ? "SASL_SSL" : "SSL");
         set_option(config, "ssl.ca.location", ca_file);
     }
-    if (api_key != NULL) {
+    if (api_key != nullptr) {
         set_option(config, "sasl.mechanism", "PLAIN");
         set_option(config, "sasl.username", "ignored");
         set_option(config, "sasl.password", api_key);
@@ -60,7 +59,7 @@ rd_kafka_conf_t *new_config(const char *brokers) {
 rd_kafka_t *new_client(rd_kafka_type_t type, rd_kafka_conf_t *config) {
     char error[512];
     rd_kafka_t *client = rd_kafka_new(type, config, error, sizeof error);
-    if (client == NULL) {
+    if (client == nullptr) {
         fail("cannot create the client", error);
     }
     return client;

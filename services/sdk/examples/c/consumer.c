@@ -11,8 +11,7 @@
 
 static volatile sig_atomic_t stopping = 0;
 
-static void on_signal(int number) {
-    (void)number;
+static void on_signal(int) {
     stopping = 1;
 }
 
@@ -20,7 +19,7 @@ static void on_signal(int number) {
 // `eu-v1.orders`. Returns a pattern for all of them, such as ^((us|eu)(-v[0-9]+)?\.)?orders$. The caller frees it.
 static char *all_regions_pattern(const char *stream, const char *regions) {
     char *pattern = malloc(strlen(regions) + 2 * strlen(stream) + 32);
-    if (pattern == NULL) {
+    if (pattern == nullptr) {
         fail("cannot subscribe", "out of memory");
     }
     char *end = pattern + sprintf(pattern, "^((");
@@ -52,8 +51,8 @@ static void subscribe(rd_kafka_t *consumer, const char *stream, const char *regi
 
 // Keys and values are not NUL-terminated, and either can be absent.
 static void handle(const rd_kafka_message_t *message) {
-    const char *key = message->key != NULL ? message->key : "";
-    const char *value = message->payload != NULL ? message->payload : "";
+    const char *key = message->key != nullptr ? message->key : "";
+    const char *value = message->payload != nullptr ? message->payload : "";
     printf("read: %s %.*s %.*s\n", rd_kafka_topic_name(message->rkt), (int)message->key_len, key, (int)message->len,
            value);
     if (fflush(stdout) != 0) {
@@ -91,7 +90,7 @@ int main(int argc, char **argv) {
     long handled = 0;
     while (!stopping && (count == 0 || handled < count)) {
         rd_kafka_message_t *message = rd_kafka_consumer_poll(consumer, 200);
-        if (message == NULL) {
+        if (message == nullptr) {
             continue;
         }
         if (message->err == RD_KAFKA_RESP_ERR__FATAL) {

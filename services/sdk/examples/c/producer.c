@@ -8,8 +8,7 @@
 #include "common.h"
 
 // Called from rd_kafka_poll and rd_kafka_flush, once for each event.
-static void on_delivery(rd_kafka_t *producer, const rd_kafka_message_t *message, void *failures) {
-    (void)producer;
+static void on_delivery(rd_kafka_t *, const rd_kafka_message_t *message, void *failures) {
     if (message->err == RD_KAFKA_RESP_ERR_NO_ERROR) {
         printf("stored: partition %" PRId32 " offset %" PRId64 "\n", message->partition, message->offset);
         return;

@@ -86,7 +86,7 @@ pub async fn start_node(
     let status = format_command
         .status()
         .await
-        .map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
+        .map_err(wrap_io_error("start java; is a Java 25 or later installed?"))?;
     if !status.success() {
         let log = std::fs::read_to_string(&log_path).unwrap_or_default();
         return Err(BenchError::other(format!("Kafka's storage was not formatted:\n{log}")));

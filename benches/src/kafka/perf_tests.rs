@@ -75,7 +75,7 @@ impl KafkaPerfTools {
             format!("--bootstrap-server {broker} --topic {topic} --num-records {events} {extra_args}")
                 .split(' '),
         );
-        let child = command.spawn().map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
+        let child = command.spawn().map_err(wrap_io_error("start java; is a Java 25 or later installed?"))?;
         let mut tool = JvmProcess { name: tool_class.to_owned(), child, log_path };
         let wait_result = timeout(JVM_START_STOP_TIMEOUT, tool.child.wait()).await;
         let succeeded = matches!(wait_result, Ok(Ok(status)) if status.success());

@@ -39,7 +39,7 @@ impl JvmProcess {
         let log_path = dir.join(format!("{name}.log"));
         let mut command = site.command("java", &log_path)?;
         command.args(jvm_args(heap_options, dir, jars, main_class)).arg(properties);
-        let child = command.spawn().map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
+        let child = command.spawn().map_err(wrap_io_error("start java; is a Java 25 or later installed?"))?;
         Ok(Self { name: name.to_owned(), child, log_path })
     }
 

@@ -52,7 +52,7 @@ impl ShareGroupWorkers {
         ]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child =
-            command.spawn().map_err(wrap_io_error("start java; is a JDK 17 or later installed?"))?;
+            command.spawn().map_err(wrap_io_error("start java; is a JDK 25 or later installed?"))?;
         let (Some(stdin), Some(child_stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(BenchError::other("Kafka's workers have no input or no output"));
         };

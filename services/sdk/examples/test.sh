@@ -2,7 +2,7 @@
 # Runs the examples against a cluster started from $MERIDIAN_BIN.
 # `test.sh lint` only compiles the C examples and lints the Go and outbox examples, and needs no binary.
 # infra/lint-scripts.sh lints the Python example.
-# Needs: Python 3.9 and Go, whose packages it installs into $MERIDIAN_BUILD, and a C compiler. Installs librdkafka with apt-get.
+# Needs: Python 3.14 and Go, whose packages it installs into $MERIDIAN_BUILD, and a C compiler. Installs librdkafka with apt-get.
 set -euo pipefail
 cd "$(dirname "$0")"
 : "${MERIDIAN_BUILD:?run this by make}"

@@ -14,7 +14,7 @@
 # The others run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
 # MERIDIAN_PORTS is the clusters' first port. Free ports are used by default.
 # `test.sh lint` only lints the Go and JavaScript tests and needs no binary. infra/lint-scripts.sh lints the Python tests.
-# Requires $MERIDIAN_BIN. Clients whose runtime (Go, Python 3.9, Node.js, Java) is missing are skipped. Packages go to $MERIDIAN_BUILD.
+# Requires $MERIDIAN_BIN. Clients whose runtime (Go, Python, Node.js, Java) is missing are skipped. Packages go to $MERIDIAN_BUILD.
 set -euo pipefail
 cd "$(dirname "$0")"
 : "${MERIDIAN_BUILD:?run this by make}"

@@ -8,10 +8,10 @@ cd "$(dirname "$0")/.."
 build=${MERIDIAN_BUILD:-$HOME/.cache/meridian}
 lib=$build/rocksdb-dev
 
-# A crate that bundles a C library has that library's version after the plus sign: 0.19.0+11.8.1, 2.1.2+zstd.1.5.7.
-bundled_version() { awk -v name="name = \"$1\"" '$0 == name { getline; gsub(/.*\+[a-z.]*|"/, ""); print; exit }' Cargo.lock; }
+# The crate has RocksDB's version after the plus sign: 0.19.0+11.8.1.
+version=$(awk '$0 == "name = \"librocksdb-sys\"" { getline; gsub(/.*\+|"/, ""); print; exit }' Cargo.lock)
 # The C++ runtime must be at least as new as conda-forge's compiler.
-packages=("rocksdb==$(bundled_version librocksdb-sys)" "zstd-static==$(bundled_version zstd-sys)" zlib libstdcxx-devel_linux-64=14)
+packages=("rocksdb==$version" zstd-static zlib libstdcxx-devel_linux-64=16)
 
 copy_prebuilt() {
     local env=$lib/env snappy=/usr/lib/x86_64-linux-gnu/libsnappy.a
@@ -19,11 +19,14 @@ copy_prebuilt() {
     infra/conda.sh "$env" "${packages[@]}" || return
     # conda-forge has no static Snappy.
     infra/package/tools.sh "$snappy=libsnappy-dev" || return
-    cp "$snappy" "$env"/lib/lib{z,zstd}.a "$env"/lib/gcc/*/*/libstdc++.a "$lib" || return
-    cp "$env/lib/librocksdb.a" "$lib/librocksdb-core.a" || return
+    cp "$snappy" "$env/lib/libz.a" "$env"/lib/gcc/*/*/libstdc++.a "$lib" || return
+    # The zstd-sys crate bundles another version of zstd, so RocksDB's copy gets its own symbol names.
+    nm --defined-only --extern-only "$env/lib/libzstd.a" | awk 'NF == 3 { print $3, "rocksdb_" $3 }' | sort -u >"$env/names" || return
+    objcopy --redefine-syms "$env/names" "$env/lib/libzstd.a" "$lib/librocksdb-zstd.a" || return
+    objcopy --redefine-syms "$env/names" "$env/lib/librocksdb.a" "$lib/librocksdb-core.a" || return
     rm -rf "$env"
     # A linker script, so that -lrocksdb also links the codecs. LZ4 comes from the lz4-sys crate.
-    echo 'GROUP(-lrocksdb-core -l:libsnappy.a -l:libz.a -l:libzstd.a)' >"$lib/librocksdb.so"
+    echo 'GROUP(-lrocksdb-core -l:libsnappy.a -l:libz.a -lrocksdb-zstd)' >"$lib/librocksdb.so"
 }
 
 mkdir -p "$build"

@@ -8,6 +8,8 @@ use meridian_chaos_live::error::ChaosError;
 use meridian_chaos_live::print_uncaptured_line;
 use meridian_chaos_live::runner::{RunLog, RunStatus, render_results_table, run_once};
 use meridian_chaos_live::scenario::{RunOptions, Scenario, all_scenarios};
+// Makes `cargo run` share the workspace's build.
+use meridian_workspace_hack as _;
 use rand::RngExt as _;
 
 /// Injects network, disk and clock faults into real node processes.

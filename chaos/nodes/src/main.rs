@@ -27,6 +27,8 @@ mod zones;
 use std::process::ExitCode;
 
 use clap::Parser;
+// Makes `cargo run` share the workspace's build.
+use meridian_workspace_hack as _;
 
 use crate::plan::Plan;
 use crate::run::{Error, Options, PLAN_FILE, REPORT_FILE, Run, write_json};

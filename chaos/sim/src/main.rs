@@ -9,6 +9,8 @@ use clap::{Parser, Subcommand};
 use meridian_sim::coverage::Coverage;
 use meridian_sim::{mutants, run, topology};
 use meridian_types::mutant::Mutant;
+// Makes `cargo run` share the workspace's build.
+use meridian_workspace_hack as _;
 
 /// Simulates Meridian's cores under faults and checks their invariants.
 #[derive(Parser)]

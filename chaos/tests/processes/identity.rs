@@ -83,7 +83,7 @@ fn rejects_wrong_settings_or_directory_without_writing() {
     let meta_path = cluster.node_dir("us").join("volume/volume.meta");
     let original_meta = std::fs::read(&meta_path).expect("the volume has an identity");
     let mut newer_format_meta = original_meta.clone();
-    for block in newer_format_meta.chunks_exact_mut(BLOCK_BYTES) {
+    for block in newer_format_meta.as_chunks_mut::<BLOCK_BYTES>().0 {
         block[8..12].copy_from_slice(&2u32.to_le_bytes());
         let crc = crc32c::crc32c(&block[..BLOCK_BYTES - 4]);
         block[BLOCK_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());

@@ -169,7 +169,7 @@ impl<'a> Producer<'a> {
             .with_producer_id(self.id)
             .with_producer_epoch(self.epoch)
             .with_group_id(member.group.clone())
-            .with_generation_id(member.generation)
+            .with_generation_id_or_member_epoch(member.generation)
             .with_member_id(member.id.clone())
             .with_group_instance_id(Some(INSTANCE_ID.into()))
             .with_topics(vec![topic]);

@@ -330,7 +330,7 @@ fn write_rounds_before(node: &Node, end_round: u64) -> Vec<WriteRoundLocation> {
         let (Some(file), Some(bytes)) = (parse_volume_file_number(&name), node.disk.contents(&name)) else {
             continue;
         };
-        for (block, i) in bytes.chunks_exact(BLOCK_BYTES).zip(0u64..) {
+        for (block, i) in bytes.as_chunks::<BLOCK_BYTES>().0.iter().zip(0u64..) {
             let byte_offset = i * BLOCK_BYTES as u64;
             let header = RoundHeader::decode_any_generation(block, &crc_secret, byte_offset).ok();
             if let Some(header) = header.filter(|header| header.round_number < end_round) {

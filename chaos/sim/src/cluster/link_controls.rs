@@ -25,7 +25,7 @@ pub(super) fn pause_or_resume_random_link(cluster: &mut SimCluster) -> Option<()
     let link = pick_random_link(cluster)?;
     let is_paused = cluster.catalog.state.link_settings(region_id(link.0), region_id(link.1)).pause.is_some();
     let end_ms = CLOCK_START_MS + (cluster.now_us + cluster.random_up_to(5_000_000)) / 1000;
-    let paused_until_ms = Some(end_ms).filter(|_| !is_paused && cluster.percent_chance(50));
+    let paused_until_ms = (!is_paused && cluster.percent_chance(50)).then_some(end_ms);
     update_link_settings(
         cluster,
         link,

@@ -61,10 +61,7 @@ fn may_lose_disks(cluster: &mut SimCluster) -> bool {
     // on a single node for a while.
     let is_any_region_lost = !cluster.lost_nodes_by_region.is_empty()
         || cluster.placement_group_index_by_region.len() < cluster.placement_groups.len();
-    if cluster.randomised_config.region_count < 2 || is_any_region_lost || has_damage {
-        return false;
-    }
-    true
+    cluster.randomised_config.region_count >= 2 && !is_any_region_lost && !has_damage
 }
 
 /// Permanently destroys the disks of a majority of the region's nodes.

@@ -74,7 +74,7 @@ pub fn add_settled_events(state: &mut v1::GroupState, id: &GroupId, term: u64, r
     }
     state.handled.extend(settled_ranges);
     let lost_ranges = stored_settled.losses.unwrap_or_default().ranges;
-    state.lost.extend(lost_ranges.chunks_exact(2).map(|pair| offset_range(lane, pair[0], pair[1])));
+    state.lost.extend(lost_ranges.as_chunks().0.iter().map(|&[start, end]| offset_range(lane, start, end)));
     Some(())
 }
 

@@ -8,7 +8,6 @@ use kafka_protocol::protocol::{Decodable, Encodable};
 use crate::backend::Caller;
 use crate::messages::{CodecError, codec_error, decode_message, encode_response};
 use crate::session::Session;
-use crate::share_v2::{api_version_for_codec, downgrade_request, insert_lease_duration};
 use crate::{fetch, groups, produce, produce_request, topics, transactions};
 
 /// A request whose header has been decoded.
@@ -28,9 +27,8 @@ impl Request {
     /// # Errors
     /// The body is not a valid `M`.
     pub fn decode<M: Decodable>(&mut self) -> Result<M, DispatchError> {
-        let body = downgrade_request(self.api_key, self.version, std::mem::take(&mut self.body));
-        let version = api_version_for_codec(self.api_key, self.version);
-        body.and_then(|body| decode_message(body, version)).map_err(|reason| self.decoding_error(reason))
+        decode_message(std::mem::take(&mut self.body), self.version)
+            .map_err(|reason| self.decoding_error(reason))
     }
 
     /// Encodes a response to this request as a frame.
@@ -38,8 +36,7 @@ impl Request {
     /// # Errors
     /// The request's version cannot represent the response.
     pub fn encode_response(&self, response: &impl Encodable) -> Result<BytesMut, DispatchError> {
-        let version = api_version_for_codec(self.api_key, self.version);
-        encode_response(self.api_key, version, self.correlation_id, response)
+        encode_response(self.api_key, self.version, self.correlation_id, response)
             .map_err(|reason| self.encoding_error(reason))
     }
 
@@ -97,12 +94,6 @@ macro_rules! handlers {
                     let response = Box::pin(produce::produce(session, version, events)).await;
                     response.map(|response| request.encode_response(&response)).transpose()
                 }
-                ApiKey::ShareAcknowledge => {
-                    let decoded = request.decode()?;
-                    let (response, lease_ms) = Box::pin(groups::share_acknowledge(session, decoded)).await;
-                    let answer = insert_lease_duration(version, request.encode_response(&response)?, lease_ms);
-                    answer.map(Some).map_err(|error| request.encoding_error(error))
-                }
                 $(ApiKey::$key => {
                     let decoded = request.decode()?;
                     let response = Box::pin($handler(session, version, decoded)).await;
@@ -157,6 +148,7 @@ handlers! {
     ShareGroupHeartbeat => groups::share_group_heartbeat,
     ShareGroupDescribe => groups::share_group_describe,
     ShareFetch => groups::share_fetch,
+    ShareAcknowledge => groups::share_acknowledge,
     DescribeShareGroupOffsets => groups::describe_share_group_offsets,
     AlterShareGroupOffsets => groups::alter_share_group_offsets,
     DeleteShareGroupOffsets => groups::delete_share_group_offsets,

@@ -21,7 +21,6 @@ mod produce;
 mod produce_request;
 mod redirects;
 mod session;
-mod share_v2;
 mod stamps;
 mod topic;
 mod topics;

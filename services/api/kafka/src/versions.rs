@@ -82,7 +82,6 @@ pub(crate) fn api_versions() -> ApiVersionsResponse {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::share_v2::api_version_for_codec;
 
     #[test]
     fn every_advertised_version_is_decodable() {
@@ -90,7 +89,7 @@ mod tests {
             let decodable_versions = key.valid_versions();
             let has_custom_rejection = *key == ApiKey::Produce;
             assert!(*versions.start() >= decodable_versions.min || has_custom_rejection, "{key:?}");
-            assert!(api_version_for_codec(*key, *versions.end()) <= decodable_versions.max, "{key:?}");
+            assert!(*versions.end() <= decodable_versions.max, "{key:?}");
         }
     }
 

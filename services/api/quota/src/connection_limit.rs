@@ -58,7 +58,7 @@ impl ConnectionLimiter {
             // A single atomic update ensures that no more permits are revoked than necessary.
             let is_revoked = self
                 .open_connections
-                .fetch_update(Relaxed, Relaxed, |open_count| (open_count > limit).then(|| open_count - 1));
+                .try_update(Relaxed, Relaxed, |open_count| (open_count > limit).then(|| open_count - 1));
             if is_revoked.is_ok() {
                 permits.swap_remove(index).0 = Weak::new();
             }
@@ -67,7 +67,7 @@ impl ConnectionLimiter {
         permits.retain(|permit| permit.0.strong_count() > 0);
         let is_acquired = self
             .open_connections
-            .fetch_update(Relaxed, Relaxed, |open_count| (open_count < limit).then(|| open_count + 1));
+            .try_update(Relaxed, Relaxed, |open_count| (open_count < limit).then(|| open_count + 1));
         if is_acquired.is_ok() {
             permits.push(ConnectionPermit(Arc::downgrade(self)));
         }

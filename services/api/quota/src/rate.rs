@@ -99,6 +99,6 @@ impl RateCounter {
         // Raise the counter to at least `refilled_units` before adding, so that unused capacity is not saved up for
         // later.
         let add_amount = |bits| Some((f64::from_bits(bits).max(refilled_units) + amount as f64).to_bits());
-        let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_amount);
+        let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, add_amount);
     }
 }

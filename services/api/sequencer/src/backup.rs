@@ -81,7 +81,7 @@ fn saved_order(home: Option<&StreamHome>, ends: &Cut) -> v1::SavedOrder {
     let (term, mut segments) = (home.map_or(0, |home| u32::from(home.term)), Vec::new());
     // The cuts have the holes of the frozen term.
     for segment in home.iter().flat_map(|home| &home.segments).filter(|it| it.term > 0 || !it.is_hole()) {
-        let origin = Some(segment.origin).filter(|_| !segment.is_hole());
+        let origin = (!segment.is_hole()).then_some(segment.origin);
         let limit = |no: u32| origin.map_or(u64::MAX, |origin| ends.get(origin, Partition(no)).0);
         let ends = segment.ends.iter().zip(0..).map(|(end, no)| end.0.min(limit(no))).collect();
         segments.push(v1::SavedSegment { origin: origin.map(Into::into), term: segment.term.into(), ends });

@@ -125,7 +125,7 @@ fn merge_group_into_rows(rows: &mut GroupRows, reported_by: &str, group: GroupSu
         is_queue: group.is_queue,
         scope: group_scope_name(group.scope),
         active_region,
-        member_count: Some(group.members).filter(|_| !group.is_queue),
+        member_count: (!group.is_queue).then_some(group.members),
         committed_at_ms: Some(group.committed_ms).filter(|ms| *ms > 0),
         lag: None,
         dead_letter_count: None,

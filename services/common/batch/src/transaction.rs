@@ -81,7 +81,7 @@ impl TransactionMarker {
 
     /// Decodes a marker. `None` if the batch is not one.
     pub fn from_batch(batch: &BatchView<'_>) -> Option<Self> {
-        let record_bytes = Some(batch.records()).filter(|_| batch.is_control())?;
+        let record_bytes = batch.is_control().then(|| batch.records())?;
         Some(Self {
             producer: batch.producer_id(),
             epoch: batch.producer_epoch(),

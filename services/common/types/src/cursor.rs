@@ -133,8 +133,9 @@ impl Cursor {
         if body.len() != CURSOR_HEADER_BYTES + lane_count * LANE_ENTRY_BYTES {
             return Err(CursorError::Malformed);
         }
-        let next_offsets: BTreeMap<_, _> = body[CURSOR_HEADER_BYTES..]
-            .chunks_exact(LANE_ENTRY_BYTES)
+        let (entries, _) = body[CURSOR_HEADER_BYTES..].as_chunks::<LANE_ENTRY_BYTES>();
+        let next_offsets: BTreeMap<_, _> = entries
+            .iter()
             .map(|e| ((Origin::from_u32(u32_at(e, 0)), Partition(u32_at(e, 4))), Offset(u64_at(e, 8))))
             .collect();
         if next_offsets.len() != lane_count {

@@ -6,14 +6,12 @@ use crate::Partition;
 pub fn murmur2(key: &[u8]) -> u32 {
     const MURMUR2_MULTIPLIER: u32 = 0x5bd1_e995;
     let mut hash = 0x9747_b28c_u32 ^ key.len() as u32;
-    let mut words = key.chunks_exact(4);
-    for word in &mut words {
-        let mut mixed_word =
-            u32::from_le_bytes([word[0], word[1], word[2], word[3]]).wrapping_mul(MURMUR2_MULTIPLIER);
+    let (words, tail_bytes) = key.as_chunks();
+    for word in words {
+        let mut mixed_word = u32::from_le_bytes(*word).wrapping_mul(MURMUR2_MULTIPLIER);
         mixed_word ^= mixed_word >> 24;
         hash = hash.wrapping_mul(MURMUR2_MULTIPLIER) ^ mixed_word.wrapping_mul(MURMUR2_MULTIPLIER);
     }
-    let tail_bytes = words.remainder();
     for (i, byte) in tail_bytes.iter().enumerate() {
         hash ^= u32::from(*byte) << (8 * i);
     }

@@ -313,7 +313,9 @@ fn first_valid_block<'a>(
     name: &'static str,
 ) -> Result<&'a [u8; BLOCK_BYTES], IdentityError> {
     bytes
-        .chunks_exact(BLOCK_BYTES)
+        .as_chunks::<BLOCK_BYTES>()
+        .0
+        .iter()
         .find_map(|block| verify_block(block, magic).transpose())
         .ok_or(IdentityError::DamagedFile(name))?
 }

@@ -158,7 +158,7 @@ fn session_token(headers: &HeaderMap) -> Option<SessionToken> {
         let (name, value) = cookie.trim().split_once('=')?;
         let secure_cookie_name = name.strip_prefix(SECURE_COOKIE_PREFIX);
         let is_session_cookie =
-            secure_cookie_name.or(Some(name).filter(|_| is_loopback_host)) == Some(SESSION_COOKIE);
+            secure_cookie_name.or(is_loopback_host.then_some(name)) == Some(SESSION_COOKIE);
         if is_session_cookie { value.parse().ok() } else { None }
     };
     cookie_headers.flat_map(|line| line.split(';')).find_map(parse_cookie)

@@ -178,7 +178,7 @@ impl<'a> Producer<'a> {
             .with_producer_id(self.id)
             .with_producer_epoch(self.epoch)
             .with_group_id(GroupId(GROUP.into()))
-            .with_generation_id(-1)
+            .with_generation_id_or_member_epoch(-1)
             .with_topics(vec![topic]);
         let commit = async |client: &mut KafkaClient| {
             client.call(3, request.clone()).await.topics[0].partitions[0].error_code

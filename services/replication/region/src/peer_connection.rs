@@ -160,7 +160,7 @@ async fn run_message_stream(
     skip_backoff: Arc<Notify>,
 ) {
     let mut consecutive_failures = 0u32;
-    for connection_generation in 1.. {
+    for connection_generation in 1..=u64::MAX {
         let (sender, receiver) = mpsc::channel(send_queue_capacity);
         match open_message_stream(&connector, node, receiver, None).await {
             Ok(responses) => {

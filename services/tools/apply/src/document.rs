@@ -269,7 +269,8 @@ pub(crate) fn parse_yaml_file(text: &str) -> ParsedFile {
     // nesting remain.
     let options = || {
         let budget = serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX };
-        serde_saphyr::options! { budget: budget, with_snippet: false }
+        // Templates often quote numbers and booleans.
+        serde_saphyr::options! { budget: budget, with_snippet: false, coerce_quoted_scalars: true }
     };
     let mut contents = ParsedFile::default();
     contents.errors.extend(find_tagged_filters(text));
@@ -327,7 +328,9 @@ mod tests {
         let spec_first = "spec: {partitions: 8}\nmetadata: {name: orders}\nkind: MeridianStream\napiVersion: meridian.dev/v1alpha1";
         let expected = Spec::Stream(StreamSpec { partitions: Some(8), ..StreamSpec::default() });
         let with_empty_documents = format!("# comment\n---\n---\n{STREAM}  labels:\n---\n");
-        for text in [STREAM, &STREAM.replace('\n', "\r\n"), &with_empty_documents, kubectl_list, spec_first] {
+        let (with_crlf, quoted, tagged) =
+            (STREAM.replace('\n', "\r\n"), STREAM.replace('8', "\"8\""), STREAM.replace('8', "!int 8"));
+        for text in [STREAM, &with_crlf, &quoted, &tagged, &with_empty_documents, kubectl_list, spec_first] {
             let contents = parse_yaml_file(text);
             assert_eq!(contents.errors, [], "{text}");
             let documents: Vec<_> =

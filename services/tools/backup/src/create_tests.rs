@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
 
-use futures::TryStreamExt as _;
 use meridian_sdk::{ApiError, Gap, Mark, RangeDigest, StoredBatch, StoredItem};
 use meridian_types::{Cursor, Offset, Partition};
 use tempfile::TempDir;

@@ -690,5 +690,5 @@ fn choose_ports(base_port: Option<u16>, node_count: usize) -> Result<Vec<[u16; 3
     }
     let free_ports =
         ports::reserve_free_ports(3 * node_count).ok_or(DevError::NoFreePorts(3 * node_count))?;
-    Ok(free_ports.chunks_exact(3).map(|p| [p[0], p[1], p[2]]).collect())
+    Ok(free_ports.as_chunks().0.to_vec())
 }

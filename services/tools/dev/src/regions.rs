@@ -107,7 +107,7 @@ impl LocalRegionEditor {
             .ok_or(DevError::NoFreePorts(port_count))?;
         free_ports.retain(|port| !used_ports.contains(port));
         let has_kafka = self.plan.nodes.iter().any(|node| node.kafka_port.is_some());
-        let plan_node = |(number, ports): (u32, &[u16])| {
+        let plan_node = |(number, ports): (u32, &[u16; 4])| {
             let name = format!("{region}-{number}");
             let existing_node = existing_nodes.iter().find(|node| node.name == name).cloned();
             existing_node.unwrap_or_else(|| PlannedNode {
@@ -122,7 +122,7 @@ impl LocalRegionEditor {
             })
         };
         let mut nodes: Vec<PlannedNode> =
-            (1..).zip(free_ports.chunks_exact(4)).take(node_count).map(plan_node).collect();
+            (1..).zip(free_ports.as_chunks::<4>().0.iter()).take(node_count).map(plan_node).collect();
         if self.plan.nodes.iter().any(|node| node.schema_registry_port.is_some()) {
             assign_schema_registry_ports(&mut nodes, &used_ports)?;
         }

@@ -54,7 +54,8 @@ fn parse_time(text: &str, hint: &str) -> Result<Timestamp, String> {
     // Prefer to read eight digits as a date, because as Unix seconds they would be in the early 1970s.
     let date = Some(text).filter(|text| text.len() == 8).and_then(|text| text.parse::<Date>().ok());
     if let Some(date) = date.filter(|date| date.year() >= 1970) {
-        let midnight = date.to_zoned(TimeZone::UTC).map_err(|_| format!("invalid time {text:?}: {hint}"))?;
+        let midnight =
+            date.to_zoned_datetime(TimeZone::UTC).map_err(|_| format!("invalid time {text:?}: {hint}"))?;
         return to_timestamp(text, midnight.timestamp());
     }
     if text.starts_with(|first: char| first.is_ascii_digit())
@@ -65,7 +66,7 @@ fn parse_time(text: &str, hint: &str) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
         return to_timestamp(text, time);
     }
-    let utc_time = text.parse::<DateTime>().and_then(|date| date.to_zoned(TimeZone::UTC));
+    let utc_time = text.parse::<DateTime>().and_then(|date| date.to_zoned_datetime(TimeZone::UTC));
     match utc_time {
         Ok(time) => to_timestamp(text, time.timestamp()),
         Err(_) => Err(format!("invalid time {text:?}: {hint}")),

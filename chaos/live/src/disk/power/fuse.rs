@@ -6,12 +6,13 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    LockOwner, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
-    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
+    ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, SecurityContext, SetAttr,
+    WriteFlags,
 };
 
 use super::names::TRASH_DIR;
@@ -21,7 +22,6 @@ use super::tree::{FileSystemState, ROOT_INODE};
 const KERNEL_CACHE_TTL: Duration = Duration::ZERO;
 const O_TRUNC: i32 = 0o1000;
 const O_DSYNC: i32 = 0o10000;
-const FALLOC_KEEP_SIZE: i32 = 1;
 
 /// Implements FUSE's `Filesystem` for a file tree.
 pub struct FuseAdapter(pub Arc<FileSystemState>);
@@ -111,30 +111,31 @@ impl Filesystem for FuseAdapter {
         &self,
         _: &Request,
         inode: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        SetAttr { mode, size, .. }: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
+        _: bool,
         reply: ReplyAttr,
     ) {
         let size_result = size.map_or(Ok(()), |size| self.0.set_len(inode.0, size));
-        let mode_result = mode.map_or(Ok(()), |mode| self.0.set_mode(inode.0, mode));
+        let mode_result = mode.map_or(Ok(()), |mode| self.0.set_mode(inode.0, mode.bits().into()));
         match size_result.and(mode_result) {
             Ok(()) => self.reply_attr(inode.0, reply),
             Err(error) => reply.error(to_errno(&error)),
         }
     }
 
-    fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, umask: u32, reply: ReplyEntry) {
-        match self.0.create_dir(parent.0, Path::new(name), mode & !umask) {
+    fn mkdir(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: Mode,
+        umask: Mode,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
+        match self.0.create_dir(parent.0, Path::new(name), (mode - umask).bits().into()) {
             Ok(metadata) => {
                 reply.entry(&KERNEL_CACHE_TTL, &to_file_attr(&metadata, 4096, metadata.ino()), Generation(0))
             }
@@ -158,6 +159,7 @@ impl Filesystem for FuseAdapter {
         new_parent: INodeNo,
         new_name: &OsStr,
         flags: RenameFlags,
+        _: Option<Owner>,
         reply: ReplyEmpty,
     ) {
         if !flags.is_empty() {
@@ -166,7 +168,7 @@ impl Filesystem for FuseAdapter {
         reply_empty(reply, self.0.rename((parent.0, Path::new(name)), (new_parent.0, Path::new(new_name))));
     }
 
-    fn open(&self, _: &Request, inode: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         match self.0.open(inode.0, flags.0 & O_TRUNC != 0) {
             // Omit KEEP_CACHE, so that the kernel drops pages read before a power loss.
             Ok(handle) => reply.opened(FileHandle(handle), FopenFlags::empty()),
@@ -179,12 +181,15 @@ impl Filesystem for FuseAdapter {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _: i32,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
+        _: bool,
+        _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        match self.0.create(parent.0, Path::new(name), mode & !umask) {
+        match self.0.create(parent.0, Path::new(name), (mode - umask).bits().into()) {
             Ok((handle, metadata)) => reply.created(
                 &KERNEL_CACHE_TTL,
                 &to_file_attr(&metadata, 0, metadata.ino()),
@@ -310,12 +315,12 @@ impl Filesystem for FuseAdapter {
         handle: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         match mode {
-            FALLOC_KEEP_SIZE => reply.ok(),
-            0 => reply_empty(reply, self.0.extend_to(handle.0, offset + length)),
+            FallocateFlags::FALLOC_FL_KEEP_SIZE => reply.ok(),
+            _ if mode.is_empty() => reply_empty(reply, self.0.extend_to(handle.0, offset + length)),
             _ => reply.error(Errno::EOPNOTSUPP),
         }
     }

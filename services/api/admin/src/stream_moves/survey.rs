@@ -221,8 +221,7 @@ impl Survey {
     /// Returns how far to copy a lane, and from which nodes. Its shard's origin decides, or else the longest mirror.
     pub fn goal(&self, layout: &MoveLayout, route: &LaneRoute) -> Result<v1::CopyLane, ApiError> {
         let LaneRoute { lane, source_shard, target_shard, .. } = *route;
-        let writer =
-            Some(source_shard.origin.region).filter(|_| !layout.catalog.shard_has_ended(source_shard));
+        let writer = (!layout.catalog.shard_has_ended(source_shard)).then_some(source_shard.origin.region);
         let mut regions = Vec::from_iter(layout.source_regions.iter().copied());
         regions.sort_by_key(|&region| {
             std::cmp::Reverse((

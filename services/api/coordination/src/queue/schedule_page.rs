@@ -218,7 +218,7 @@ impl SchedulePage {
 
 /// Decodes the fields of a `StoredSchedulePage`.
 pub fn decode_entries<'a>(mut times: &'a [u8], keys: &'a [u8]) -> impl Iterator<Item = ScheduleEntry> + 'a {
-    let (mut offset, mut due_ms, mut keys) = (0_u64, 0_u64, keys.chunks_exact(ENCODED_KEY_BYTES));
+    let (mut offset, mut due_ms, mut keys) = (0_u64, 0_u64, keys.as_chunks().0.iter());
     std::iter::from_fn(move || {
         offset = offset.wrapping_add(take_difference(&mut times)?);
         due_ms = due_ms.wrapping_add(take_difference(&mut times)?);
@@ -227,7 +227,7 @@ pub fn decode_entries<'a>(mut times: &'a [u8], keys: &'a [u8]) -> impl Iterator<
     })
 }
 
-fn decode_key(bytes: &[u8]) -> Option<ScheduleKey> {
+fn decode_key(bytes: &[u8; ENCODED_KEY_BYTES]) -> Option<ScheduleKey> {
     let (hash, check) = (u64::from_le_bytes(*bytes.first_chunk()?), u32::from_le_bytes(*bytes.last_chunk()?));
     (hash != 0).then(|| ScheduleKey { hash: KeyHash::new(hash), check })
 }

@@ -614,7 +614,7 @@ async fn rejects_txn_commit_for_group_active_in_other_region() {
         let request = TxnOffsetCommitRequest::default()
             .with_transactional_id(str_bytes("copier").into())
             .with_group_id(group_id("billing"))
-            .with_generation_id(-1)
+            .with_generation_id_or_member_epoch(-1)
             .with_topics(vec![topic]);
         let response = txn_offset_commit(&fixture.session, 3, request).await;
         assert_eq!(response.topics[0].partitions[0].error_code, error);
@@ -667,7 +667,7 @@ async fn txn_commit_stores_leader_epoch() {
         .with_partitions(vec![partition]);
     let request = TxnOffsetCommitRequest::default()
         .with_group_id(group_id("billing"))
-        .with_generation_id(-1)
+        .with_generation_id_or_member_epoch(-1)
         .with_topics(vec![topic]);
     txn_offset_commit(&fixture.session, 3, request).await;
     assert!(fixture.backend.called_rpc_paths().contains(&crate::fake::FAKE_TRANSACTION_RPC_PATH));

@@ -37,14 +37,14 @@ pub(crate) async fn txn_offset_commit<C: Caller>(
     };
     let commit_request = OffsetCommitRequest::default()
         .with_group_id(request.group_id.clone())
-        .with_generation_id_or_member_epoch(request.generation_id)
+        .with_generation_id_or_member_epoch(request.generation_id_or_member_epoch)
         .with_member_id(request.member_id.clone())
         .with_group_instance_id(request.group_instance_id.clone())
         .with_topics(request.topics.iter().map(to_offset_commit_topic).collect());
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &commit_request).await;
     // A commit names no member if the request version is below 3, or if the application gave the producer only the
     // group id.
-    let has_member = request.generation_id >= 0 || !request.member_id.is_empty();
+    let has_member = request.generation_id_or_member_epoch >= 0 || !request.member_id.is_empty();
     let validated_commit = match resolved_commit.validate(session, has_member).await {
         // Accept the commit during a rebalance, because the generation is valid and the partitions' next owner waits
         // for the transaction to end.

@@ -183,8 +183,8 @@ impl SimCluster {
         // Check only the frames already in `node.log`. Executing one effect can run another step before the remaining
         // append effects are executed, so the committed seq may be ahead of the log.
         let committed_count = node.log.len().min(node.replica.log_positions().committed_seq.0 as usize);
-        for i in 0..committed_count {
-            let chain_hash = node.log[i].header.chain_hash;
+        for (i, frame) in node.log[..committed_count].iter().enumerate() {
+            let chain_hash = frame.header.chain_hash;
             match self.committed_chain_hashes.get(i) {
                 Some(existing) => {
                     assert_eq!(

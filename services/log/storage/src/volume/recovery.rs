@@ -387,8 +387,8 @@ impl<'a> VolumeRecovery<'a> {
     /// Replays a file whose header is damaged. The file's existence proves that all earlier rounds were synced. The
     /// file number stands in for the generation, which only the header records.
     fn recover_without_header(&mut self, number: u64, bytes: &[u8]) -> Result<(), VolumeError> {
-        let mut blocks = bytes.chunks_exact(BLOCK_BYTES).zip(0u64..);
-        let is_round_header = |(block, i): (&[u8], u64)| {
+        let mut blocks = bytes.as_chunks::<BLOCK_BYTES>().0.iter().zip(0u64..);
+        let is_round_header = |(block, i): (&[u8; BLOCK_BYTES], u64)| {
             RoundHeader::decode(block, self.crc_secret, number, i * BLOCK_BYTES as u64).is_ok()
         };
         if blocks.any(is_round_header) {

@@ -146,14 +146,16 @@ impl ReleasedFiles {
     pub(super) fn decode(bytes: &[u8], count: usize) -> Option<Self> {
         let decode_u64 =
             |bytes: &[u8]| bytes.iter().rev().fold(0u64, |value, byte| value << 8 | u64::from(*byte));
-        let decode_range = |range_bytes: &[u8]| ReleasedFileRange {
+        let decode_range = |range_bytes: &[u8; ENCODED_FILE_RANGE_BYTES]| ReleasedFileRange {
             first_and_last_file: (decode_u64(&range_bytes[..8]), decode_u64(&range_bytes[8..16])),
             first_and_last_round: (decode_u64(&range_bytes[16..24]), decode_u64(&range_bytes[24..])),
         };
         Some(Self(
             bytes
                 .get(..count * ENCODED_FILE_RANGE_BYTES)?
-                .chunks_exact(ENCODED_FILE_RANGE_BYTES)
+                .as_chunks::<ENCODED_FILE_RANGE_BYTES>()
+                .0
+                .iter()
                 .map(decode_range)
                 .collect(),
         ))

@@ -99,6 +99,8 @@ impl RaftGroupConfig {
             max_in_snapshot_log_to_keep: self.entries_retained_after_snapshot,
             // Pre-vote stops a candidate that cannot win from disrupting the current leader.
             enable_pre_vote: Some(true),
+            // `regain_leadership` does this instead.
+            enable_leader_restore: Some(false),
             // A follower that was restored from a disk snapshot lacks entries that it acknowledged. Without this setting, the leader
             // never sends them again.
             allow_log_reversion: Some(true),

@@ -42,7 +42,8 @@ impl DiskProgress {
     /// Decodes the file for a new process, whose `run_id` must be random.
     pub fn decode(file: &[u8], run_id: u64) -> Self {
         let mut state = ProgressCounts::default();
-        for (index, mut record) in file.chunks_exact(PROGRESS_RECORD_BYTES).enumerate() {
+        for (index, record) in file.as_chunks::<PROGRESS_RECORD_BYTES>().0.iter().enumerate() {
+            let mut record = record.as_slice();
             let crc = crc32c::crc32c(&record[..PROGRESS_RECORD_BYTES - 4]);
             let progress = RaftDiskProgress {
                 run_id: record.get_u64_le(),

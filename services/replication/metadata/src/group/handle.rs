@@ -141,7 +141,7 @@ impl<M: StateMachine> RaftGroupHandle<M> {
         let applied_index = version.last_applied_id.map(|id| id.index);
         let to_node_id = |id: u64| u32::try_from(id).ok().map(NodeId);
         let voters = version.membership.voter_ids().filter_map(to_node_id).collect();
-        let learners = version.membership.membership().learner_ids().filter_map(to_node_id).collect();
+        let learners = version.membership.membership().non_write_voter_ids().filter_map(to_node_id).collect();
         let is_joint_consensus = version.membership.membership().get_joint_config().len() > 1;
         let Some(raft) = self.0.running_raft() else {
             return RaftStatus {

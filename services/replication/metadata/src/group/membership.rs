@@ -121,9 +121,6 @@ impl<M: StateMachine> SharedGroupState<M> {
         retain_demoted: bool,
     ) -> Result<(), String> {
         let raft = self.running_raft().ok_or("Raft is stopped")?;
-        if self.is_unconfirmed_leader(&raft) {
-            return Err("no majority has responded since this node restarted".to_owned());
-        }
         let to_raft_id = |node: NodeId| u64::from(node.0);
         let change = match step {
             MembershipStep::FinishJointConsensus => ChangeMembers::AddVoterIds(BTreeSet::new()),

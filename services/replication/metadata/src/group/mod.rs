@@ -7,6 +7,7 @@
 mod config;
 mod disk_progress;
 mod fork;
+mod former_leader;
 mod handle;
 mod home_lease;
 mod lease;

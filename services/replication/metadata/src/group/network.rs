@@ -1,6 +1,5 @@
 //! Implements openraft's network traits with a `RaftService` client.
 
-use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +13,9 @@ use openraft::BasicNode;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
-use parking_lot::Mutex;
 use tonic::{Code, Response, Status};
 
 use super::peers::RaftPeers;
@@ -29,26 +27,17 @@ use crate::raft::{
 
 const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
 
-/// The term in which this node may resume its leadership after a restart.
-struct ResumedTerm {
-    term: Option<u64>,
-    /// The peers whose logs have revealed no rollback of this node's disk.
-    checked_peers: Mutex<BTreeSet<NodeId>>,
-}
-
 /// Creates a [`RaftPeerClient`] for each node that Raft talks to.
 pub(super) struct RaftPeerFactory<M> {
     peers: Arc<RaftPeers<M>>,
     append_timeout: Duration,
-    resumed: Arc<ResumedTerm>,
 }
 
 impl<M> RaftPeerFactory<M> {
     /// Creates the factory of Raft clients. `append_timeout` limits each AppendEntries request. It replaces openraft's
     /// default of one heartbeat interval, which is too short for a remote region.
-    pub(super) fn new(peers: Arc<RaftPeers<M>>, append_timeout: Duration, resumed_term: Option<u64>) -> Self {
-        let resumed = Arc::new(ResumedTerm { term: resumed_term, checked_peers: Mutex::default() });
-        Self { peers, append_timeout, resumed }
+    pub(super) fn new(peers: Arc<RaftPeers<M>>, append_timeout: Duration) -> Self {
+        Self { peers, append_timeout }
     }
 }
 
@@ -56,12 +45,7 @@ impl<M: StateMachine> RaftNetworkFactory<TypeConfig> for RaftPeerFactory<M> {
     type Network = RaftPeerClient<M>;
 
     async fn new_client(&mut self, target_node_id: u64, _node: &BasicNode) -> RaftPeerClient<M> {
-        RaftPeerClient {
-            peers: Arc::clone(&self.peers),
-            target_node_id,
-            append_timeout: self.append_timeout,
-            resumed: Arc::clone(&self.resumed),
-        }
+        RaftPeerClient { peers: Arc::clone(&self.peers), target_node_id, append_timeout: self.append_timeout }
     }
 }
 
@@ -70,7 +54,6 @@ pub(super) struct RaftPeerClient<M> {
     peers: Arc<RaftPeers<M>>,
     target_node_id: u64,
     append_timeout: Duration,
-    resumed: Arc<ResumedTerm>,
 }
 
 impl<M: StateMachine> RaftPeerClient<M> {
@@ -81,35 +64,6 @@ impl<M: StateMachine> RaftPeerClient<M> {
         u32::try_from(self.target_node_id)
             .map(NodeId)
             .map_err(|_| unreachable_error("the node id exceeds 32 bits"))
-    }
-
-    /// Fails unless the peer may follow this leader. Raft alone would let it accept a resumed leader that has lost
-    /// entries, and then mistake the leader's new entries for the lost ones.
-    async fn check_resumed_leadership(&self, vote: Vote) -> Result<(), RPCError<TypeConfig>> {
-        let node = self.target_node()?;
-        let is_checked = self.resumed.checked_peers.lock().contains(&node);
-        if is_checked || self.resumed.term != Some(vote.leader_id.term) {
-            return Ok(());
-        }
-        let mut client = self.peers.client(node).map_err(unreachable_error)?;
-        let request = v1::RaftStandingRequest {
-            header: Some(self.peers.build_header(node)),
-            include_stored_state: true,
-            ..Default::default()
-        };
-        let response = self
-            .call_with_timeout(RPCTypes::AppendEntries, self.append_timeout, client.standing(request))
-            .await?;
-        if let Some(log_end) = response.stored_state.and_then(|state| state.last_log_id) {
-            self.peers
-                .check_for_lost_entry(vote, log_id_from_wire(&log_end))
-                .await
-                .map_err(unreachable_error)?;
-        }
-        // This now fails if the check has found a rollback.
-        self.target_node()?;
-        self.resumed.checked_peers.lock().insert(node);
-        Ok(())
     }
 
     async fn call_with_timeout<T>(
@@ -145,7 +99,7 @@ impl<M: StateMachine> RaftPeerClient<M> {
             header: Some(self.peers.build_header(node)),
             vote: Some(vote_to_wire(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(log_id_to_wire),
-            leadership_transfer: rpc.leadership_transfer,
+            leadership_transfer: rpc.leadership_transfer_from.is_some(),
             pre_vote,
         };
         let response =
@@ -163,8 +117,7 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for RaftPeerClient<M> {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        Box::pin(self.check_resumed_leadership(rpc.vote)).await?;
+    ) -> Result<openraft::raft::AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let node = self.target_node()?;
         let mut client = self.peers.client(node).map_err(unreachable_error)?;
         let request = v1::RaftAppendRequest {
@@ -181,14 +134,15 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for RaftPeerClient<M> {
             .result
             .ok_or_else(|| invalid_response_error(InvalidMessageError("the response is empty")))?
         {
-            AppendResult::Success(_) => Ok(AppendEntriesResponse::Success),
-            AppendResult::Partial(matched) => {
-                Ok(AppendEntriesResponse::PartialSuccess(matched.log_id.as_ref().map(log_id_from_wire)))
+            AppendResult::Success(_) => Ok(Ok(rpc.last_log_id())),
+            AppendResult::Partial(matched) => Ok(Ok(matched.log_id.as_ref().map(log_id_from_wire))),
+            AppendResult::Conflict(_) => match rpc.prev_log_id {
+                Some(log_id) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+                None => Err(unreachable_error("the peer reports a conflict before the first entry")),
+            },
+            AppendResult::HigherVote(vote) => {
+                Ok(Err(AppendError::HigherVote(vote_from_wire(Some(&vote)).map_err(invalid_response_error)?)))
             }
-            AppendResult::Conflict(_) => Ok(AppendEntriesResponse::Conflict),
-            AppendResult::HigherVote(vote) => Ok(AppendEntriesResponse::HigherVote(
-                vote_from_wire(Some(&vote)).map_err(invalid_response_error)?,
-            )),
         }
     }
 

@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::disk_progress::DiskProgress;
 use super::misaddressed::MisaddressedMessage;
 use crate::machine::StateMachine;
-use crate::raft::{LogId, Vote};
+use crate::raft::LogId;
 use crate::store::{NodeIdentity, RaftStore};
 
 /// Size limit of a Raft RPC message. It is larger than any snapshot chunk. It is also larger than any batch of entries,
@@ -139,13 +139,17 @@ impl<M: StateMachine> RaftPeers<M> {
         Err(ApiError::new(Reason::NotReady, message))
     }
 
-    /// Records a rollback if a peer's log ends with an entry that this node wrote as the leader of `vote`, but lacks.
-    /// A leader syncs each entry before it sends it, and truncates nothing until its vote changes.
-    pub(super) async fn check_for_lost_entry(&self, vote: Vote, peer_log_end: LogId) -> io::Result<()> {
+    /// Records a rollback if a peer's log ends with an entry that this node wrote as the leader of its stored vote, but
+    /// lacks. A leader syncs each entry before it sends it, and truncates nothing until its vote changes.
+    pub(super) async fn check_for_lost_entry(&self, peer_log_end: Option<LogId>) -> io::Result<()> {
         let mut log = self.store.log_store();
         let log_end = log.get_log_state().await?.last_log_id;
-        let is_leader = log.read_vote().await? == Some(vote);
-        if is_leader && peer_log_end.leader_id == vote.leader_id && Some(peer_log_end) > log_end {
+        let own_vote =
+            log.read_vote().await?.filter(|vote| vote.leader_id.node_id == u64::from(self.local_node().0));
+        let is_own_entry =
+            own_vote.zip(peer_log_end).is_some_and(|(vote, end)| end.leader_id == vote.leader_id);
+        // The count is zero below feature level 14, where the peers may not support a recovery.
+        if is_own_entry && peer_log_end > log_end && self.disk_progress.count() > 0 {
             self.disk_progress.record_lost_writes();
         }
         Ok(())

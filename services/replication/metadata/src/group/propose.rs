@@ -235,11 +235,6 @@ impl<M: StateMachine> SharedGroupState<M> {
         command: Bytes,
         deadline: Instant,
     ) -> LeaderRequestOutcome<LogIndexAndReply> {
-        if self.is_unconfirmed_leader(raft) {
-            return LeaderRequestOutcome::Failed(
-                "this node is the leader, but cannot reach a majority of the voters".into(),
-            );
-        }
         let write_result = timeout_at(deadline, raft.client_write(CommandBytes(command))).await;
         match write_result {
             Err(_) => LeaderRequestOutcome::OutcomeUnknown(

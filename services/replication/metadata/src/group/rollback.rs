@@ -106,7 +106,7 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     /// Asks the voters once, and starts to catch up if enough respond. Adds the voters that they name to `voters`.
-    async fn survey_voters(&self, local: SurveyedMember, voters: &mut BTreeSet<NodeId>) {
+    async fn survey_voters(self: &Arc<Self>, local: SurveyedMember, voters: &mut BTreeSet<NodeId>) {
         voters.extend(local.voter_sets.iter().flatten().copied());
         voters.remove(&self.config.node);
         // The voters also ask each other, because this node lacks the addresses of those that joined after the snapshot.

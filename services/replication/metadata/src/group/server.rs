@@ -15,7 +15,8 @@ use meridian_wire::v1::raft_propose_response::Result as ProposeResult;
 use meridian_wire::v1::raft_service_server::{RaftService, RaftServiceServer};
 use meridian_wire::v1::raft_snapshot_chunk::Chunk;
 use meridian_wire::{ApiError, ConnectedNode, Reason};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use tokio::time::Instant;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
@@ -28,7 +29,7 @@ use crate::catalog::Catalog;
 use crate::machine::StateMachine;
 use crate::placement::Placement;
 use crate::raft::{
-    InvalidMessageError, Snapshot, entry_from_wire, log_id_from_wire, log_id_to_wire,
+    InvalidMessageError, Snapshot, TypeConfig, entry_from_wire, log_id_from_wire, log_id_to_wire,
     snapshot_meta_from_wire, vote_from_wire, vote_to_wire,
 };
 
@@ -113,17 +114,18 @@ impl<M: StateMachine> RaftServer<M> {
                     .map_err(invalid_argument_status)?,
                 leader_commit: request.leader_commit.as_ref().map(log_id_from_wire),
             };
+            let last_log_id = append_request.last_log_id();
             let response = raft.append_entries(append_request).await.map_err(raft_error_status)?;
-            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            if !matches!(response, Err(AppendError::HigherVote(_))) {
                 *shared.last_leader_contact.lock() = Some((from, std::time::Instant::now()));
             }
             let result = match response {
-                AppendEntriesResponse::Success => AppendResult::Success(v1::RaftEmpty {}),
-                AppendEntriesResponse::PartialSuccess(matched) => {
+                Ok(matched) if matched == last_log_id => AppendResult::Success(v1::RaftEmpty {}),
+                Ok(matched) => {
                     AppendResult::Partial(v1::RaftMatched { log_id: matched.as_ref().map(log_id_to_wire) })
                 }
-                AppendEntriesResponse::Conflict => AppendResult::Conflict(v1::RaftEmpty {}),
-                AppendEntriesResponse::HigherVote(vote) => AppendResult::HigherVote(vote_to_wire(&vote)),
+                Err(AppendError::Conflict { .. }) => AppendResult::Conflict(v1::RaftEmpty {}),
+                Err(AppendError::HigherVote(vote)) => AppendResult::HigherVote(vote_to_wire(&vote)),
             };
             Ok(v1::RaftAppendResponse { result: Some(result) })
         })
@@ -133,16 +135,21 @@ impl<M: StateMachine> RaftServer<M> {
     async fn vote(&self, request: v1::RaftVoteRequest) -> Result<Response<v1::RaftVoteResponse>, Status> {
         self.run_on_runtime(|shared| async move {
             let raft = validate_request(&shared, request.header.as_ref())?;
-            let mut vote_request = VoteRequest::new(
+            let mut vote_request = VoteRequest::<TypeConfig>::new(
                 vote_from_wire(request.vote.as_ref()).map_err(invalid_argument_status)?,
                 request.last_log_id.as_ref().map(log_id_from_wire),
             );
+            shared.peers.check_for_lost_entry(vote_request.last_log_id).await.map_err(raft_error_status)?;
             if !shared.peers.may_vote_for(vote_request.last_log_id) {
                 return Err(raft_error_status(
                     "the candidate lacks entries that this node lost in a disk rollback",
                 ));
             }
-            vote_request.leadership_transfer = request.leadership_transfer;
+            // The leader of the term before the candidate's has ordered the transfer.
+            let vote = raft.metrics().borrow_watched().vote;
+            let is_authorized = request.leadership_transfer
+                && vote.leader_id.term.checked_add(1) == Some(vote_request.vote.leader_id.term);
+            vote_request.leadership_transfer_from = is_authorized.then_some(vote);
             let response = match request.pre_vote {
                 true => raft.pre_vote(vote_request).await,
                 false => raft.vote(vote_request).await,

@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use meridian_types::{NodeId, RegionId, StreamId};
+use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, StorageHelper};
-use openraft::{Raft, ServerState};
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore};
 
@@ -45,8 +45,6 @@ pub(super) struct SharedGroupState<M: StateMachine> {
     pub accepts_leadership: AtomicBool,
     on_fatal: FatalErrorHandler,
     running_raft: ArcSwapOption<RunningRaft<M>>,
-    /// The stored term when Raft last started.
-    startup_term: AtomicU64,
     lifecycle_lock: Mutex<()>,
 }
 
@@ -101,7 +99,6 @@ impl<M: StateMachine> SharedGroupState<M> {
             accepts_leadership: AtomicBool::new(true),
             on_fatal,
             running_raft: ArcSwapOption::empty(),
-            startup_term: AtomicU64::new(0),
             lifecycle_lock: Mutex::new(()),
         })
     }
@@ -111,18 +108,8 @@ impl<M: StateMachine> SharedGroupState<M> {
         self.running_raft.load().as_ref().map(|session| session.raft.clone())
     }
 
-    /// Whether this node has resumed its leadership after a restart, and no majority has accepted that yet. It must append
-    /// nothing, because after a disk rollback it would give new entries the IDs of those that it has lost.
-    pub(super) fn is_unconfirmed_leader(&self, raft: &GroupRaft<M>) -> bool {
-        let metrics = raft.metrics().borrow_watched().clone();
-        metrics.state == ServerState::Leader
-            && metrics.current_term == self.startup_term.load(Ordering::SeqCst)
-            && metrics.last_quorum_acked.is_none()
-            && metrics.membership_config.voter_ids().count() > 1
-    }
-
     /// Restarts Raft with at least the given vote. Returns `false` if Raft is stopped or fails.
-    pub(super) async fn restart_with_min_vote(&self, vote: Vote) -> bool {
+    pub(super) async fn restart_with_min_vote(self: &Arc<Self>, vote: Vote) -> bool {
         let _guard = self.lifecycle_lock.lock().await;
         if self.running_raft.load().is_none() {
             return false;
@@ -142,35 +129,29 @@ impl<M: StateMachine> SharedGroupState<M> {
     }
 
     /// Starts Raft if it is stopped. Must run on the group's runtime.
-    pub(super) async fn start(&self) -> Result<(), RaftStartError> {
+    pub(super) async fn start(self: &Arc<Self>) -> Result<(), RaftStartError> {
         let _guard = self.lifecycle_lock.lock().await;
         self.start_while_locked().await
     }
 
-    async fn start_while_locked(&self) -> Result<(), RaftStartError> {
+    async fn start_while_locked(self: &Arc<Self>) -> Result<(), RaftStartError> {
         if self.running_raft.load().is_some() {
             return Ok(());
         }
-        let config = Arc::new(openraft::Config {
-            enable_leader_restore: Some(self.peers.rollback_phase().is_none()),
-            ..self.config.to_openraft_config(M::RAFT_GROUP_NAME)?
-        });
+        let config = Arc::new(self.config.to_openraft_config(M::RAFT_GROUP_NAME)?);
         let id = u64::from(self.config.node.0);
         let (mut log, mut machine) = (self.store.log_store(), self.store.state_machine_store());
         // Recovery may write. Run it before writes start to wait for disk space, because `Raft::new` cannot be stopped.
-        let term = StorageHelper::new(&mut log, &mut machine)
+        let state = StorageHelper::new(&mut log, &mut machine)
             .with_id(id)
             .get_initial_state()
             .await
-            .map_err(|error| RaftStartError::Raft(error.to_string()))?
-            .vote_ref()
-            .leader_id
-            .term;
-        self.startup_term.store(term, Ordering::SeqCst);
-        // The count is zero below feature level 14, where the peers may not support a recovery.
-        let resumed_term = (self.config.disk_progress.count() > 0).then_some(term);
-        let network =
-            RaftPeerFactory::new(Arc::clone(&self.peers), self.config.min_election_timeout, resumed_term);
+            .map_err(|error| RaftStartError::Raft(error.to_string()))?;
+        let vote = *state.vote_ref();
+        let voters = state.membership_state.effective().voter_ids().filter_map(|id| u32::try_from(id).ok());
+        let voters: Vec<u32> = voters.collect();
+        drop(state);
+        let network = RaftPeerFactory::new(Arc::clone(&self.peers), self.config.min_election_timeout);
         self.store.files.waits_for_space.store(true, Ordering::SeqCst);
         let raft = Raft::new(id, config, network, log, machine)
             .await
@@ -178,6 +159,9 @@ impl<M: StateMachine> SharedGroupState<M> {
         let is_stopping = Arc::new(AtomicBool::new(false));
         self.runtime.spawn(monitor_raft(raft.clone(), Arc::clone(&is_stopping), Arc::clone(&self.on_fatal)));
         self.running_raft.store(Some(Arc::new(RunningRaft { raft, is_stopping })));
+        if vote.is_committed() && vote.leader_id.node_id == id && voters.contains(&self.config.node.0) {
+            self.runtime.spawn(Arc::clone(self).regain_leadership(vote, voters));
+        }
         Ok(())
     }
 

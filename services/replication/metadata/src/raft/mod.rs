@@ -26,7 +26,6 @@ impl fmt::Display for CommandBytes {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyBytes(pub Bytes);
 
-#[allow(deprecated)] // the macro names the runtime by its old path
 mod config {
     openraft::declare_raft_types!(
         /// Terms and node ids are `u64`, and a node is described by its peer address.
@@ -42,8 +41,8 @@ pub use config::TypeConfig;
 pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
-pub(crate) type Entry = openraft::Entry<LeaderId, openraft::EntryPayload<CommandBytes, u64, BasicNode>>;
+pub(crate) type Entry = openraft::Entry<LeaderId, openraft::EntryPayload<CommandBytes, Membership>>;
 pub(crate) type Membership = openraft::Membership<u64, BasicNode>;
-pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, u64, BasicNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, BasicNode>;
-pub(crate) type Snapshot = openraft::Snapshot<LeaderId, u64, BasicNode, Bytes>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, Membership, Bytes>;

@@ -39,7 +39,7 @@ impl MemoryReservation {
             Some(total - self.reserved_bytes + bytes)
                 .filter(|total| bytes <= self.reserved_bytes || *total <= self.budget.limit_bytes)
         };
-        let fits_budget = self.budget.used_bytes.fetch_update(Relaxed, Relaxed, total_after_resize).is_ok();
+        let fits_budget = self.budget.used_bytes.try_update(Relaxed, Relaxed, total_after_resize).is_ok();
         if fits_budget {
             self.reserved_bytes = bytes;
         }

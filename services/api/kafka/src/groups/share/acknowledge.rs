@@ -162,12 +162,13 @@ fn ack_to_outcome(ack_type: AckType, lease_duration: Duration) -> Outcome {
     }
 }
 
-/// Handles ShareAcknowledge. Returns the response and the lease duration in milliseconds. The duration is separate
-/// because `ShareAcknowledgeResponse` has no field for it.
+/// Handles ShareAcknowledge. Ignores `is_renew_ack`, because the acknowledgements themselves identify renewals
+/// (KIP-1222).
 pub(crate) async fn share_acknowledge<C: Caller>(
     session: &Session<C>,
+    _version: i16,
     request: ShareAcknowledgeRequest,
-) -> (ShareAcknowledgeResponse, i32) {
+) -> ShareAcknowledgeResponse {
     let ack_result = handle_acknowledge(session, request).await;
     let (error, message) = error_code_and_message(&ack_result);
     let (results, lease_ms) = ack_result.unwrap_or_default();
@@ -184,7 +185,7 @@ pub(crate) async fn share_acknowledge<C: Caller>(
         ShareAcknowledgeTopicResponse::default().with_topic_id(id).with_partitions(partitions)
     });
     let response = ShareAcknowledgeResponse::default().with_error_code(error).with_error_message(message);
-    (response.with_responses(topics.collect()), lease_ms)
+    response.with_responses(topics.collect()).with_acquisition_lock_timeout_ms(lease_ms)
 }
 
 async fn handle_acknowledge<C: Caller>(

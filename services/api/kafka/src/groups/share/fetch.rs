@@ -47,7 +47,8 @@ const MAX_CLIENT_ID_BYTES_IN_WORKER_NAME: usize = 200;
 /// The lanes of one stream that a session fetches, each with its Kafka partition and leader epoch.
 type PartitionsByLane = BTreeMap<Lane, (TopicPartition, i32)>;
 
-/// Handles ShareFetch.
+/// Handles ShareFetch. Ignores `share_acquire_mode`: a response never has more events than requested, which is correct
+/// in both modes (KIP-1206).
 pub(crate) async fn share_fetch<C: Caller>(
     session: &Session<C>,
     _version: i16,

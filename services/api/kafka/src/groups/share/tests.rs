@@ -285,7 +285,8 @@ async fn renewed_lease_stays_with_member() {
     assert_eq!(fixture.take_settlements(), ["a longer", "a longer", "a done", "late longer"]);
     let ack_request =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
-    assert_eq!(share_acknowledge(&session, ack_request.with_share_session_epoch(6)).await.1, 9_000);
+    let ack_response = share_acknowledge(&session, 2, ack_request.with_share_session_epoch(6)).await;
+    assert_eq!(ack_response.acquisition_lock_timeout_ms, 9_000);
 }
 
 #[tokio::test]
@@ -296,8 +297,8 @@ async fn releases_leases_when_session_or_connection_closes() {
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;
     let close_request =
         ShareAcknowledgeRequest::default().with_group_id(Some(group_id())).with_member_id(Some("one".into()));
-    let (close_response, _) =
-        share_acknowledge(&other_session, close_request.with_share_session_epoch(-1)).await;
+    let close_response =
+        share_acknowledge(&other_session, 2, close_request.with_share_session_epoch(-1)).await;
     assert_eq!((close_response.error_code, fixture.take_settlements()), (0, vec!["a again".to_owned()]));
     fixture.enqueue_events("orders", &[(1, 1, "b")]);
     fetch(&session, fixture.fetch_request(0, &["orders"], &[])).await;

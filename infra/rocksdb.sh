@@ -103,6 +103,9 @@ for ((number = 1; number <= jobs; number++)); do
     wait -n
 done
 
+# Link the compiler's C++ runtime statically, so that the binary runs on hosts with an older one.
+runtime=$(c++ -print-file-name=libstdc++.a)
+[[ ! -f $runtime ]] || cp "$runtime" "$lib"
 rm -f "$lib/librocksdb.a.new"
 find "$work" -name '*.o' -print0 | sort -z | xargs -0 ar rcs "$lib/librocksdb.a.new"
 mv "$lib/librocksdb.a.new" "$lib/librocksdb.a"

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_region::{Gap, GapStatus, unfilled_gaps};
@@ -16,6 +17,9 @@ use crate::extents::{StoredLaneExtent, extents_from_wire};
 use crate::gather::parse_unserved_shards;
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
+use crate::unreachable_nodes::MAX_SKIP_DURATION;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The offset range of a lane that a node of another region stores.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -175,6 +179,30 @@ impl ReadRouter {
             self.skip_node_until_it_responds(node, stream, shards.to_vec());
         }
         answer
+    }
+
+    /// Skips a node whose query for extents has failed, until the query succeeds in the background. Readers would otherwise
+    /// be told of gaps that the node can fill again.
+    fn skip_node_until_it_responds(&self, node: NodeId, stream: StreamId, shards: Vec<ShardId>) {
+        if !self.unreachable_nodes().record_failure(node) {
+            return;
+        }
+        let reads = self.clone();
+        tokio::spawn(async move {
+            let probe = async {
+                loop {
+                    tokio::time::sleep(PROBE_INTERVAL).await;
+                    if reads.peers().lane_extents(node, stream, &shards, None).await.is_ok() {
+                        return reads.unreachable_nodes().record_response(node);
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = reads.wait_until_draining() => {}
+                _ = tokio::time::timeout(MAX_SKIP_DURATION, probe) => {}
+            }
+        });
     }
 
     /// Returns the events of `stream` that this region lacks. A reader that starts at the beginning of the stream, or

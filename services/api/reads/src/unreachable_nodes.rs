@@ -3,17 +3,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use meridian_types::{NodeId, ShardId, StreamId};
+use meridian_types::NodeId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use crate::reads::ReadRouter;
-
 /// The longest time for which a node is skipped after a failure.
-const MAX_SKIP_DURATION: Duration = Duration::from_secs(45);
+pub(crate) const MAX_SKIP_DURATION: Duration = Duration::from_secs(45);
 /// How long a failure is remembered. This outlasts the cached result of the last search that skipped the node.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
-const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 struct Failure {
     at: Instant,
@@ -46,12 +43,12 @@ impl UnreachableNodes {
     }
 
     /// Returns whether the node was not skipped before.
-    fn record_failure(&self, node: NodeId) -> bool {
+    pub(crate) fn record_failure(&self, node: NodeId) -> bool {
         let failure = Failure { at: Instant::now(), has_responded_since: false };
         self.recent_failures().insert(node, failure).is_none_or(|previous| !previous.skips_node())
     }
 
-    fn record_response(&self, node: NodeId) {
+    pub(crate) fn record_response(&self, node: NodeId) {
         self.recent_failures().entry(node).and_modify(|failure| failure.has_responded_since = true);
     }
 
@@ -59,32 +56,6 @@ impl UnreachableNodes {
         let mut failures = self.failures.lock();
         failures.retain(|_, failure| failure.at.elapsed() < FAILURE_TTL);
         failures
-    }
-}
-
-impl ReadRouter {
-    /// Skips a node whose query for extents has failed, until the query succeeds in the background. Readers would otherwise
-    /// be told of gaps that the node can fill again.
-    pub(crate) fn skip_node_until_it_responds(&self, node: NodeId, stream: StreamId, shards: Vec<ShardId>) {
-        if !self.unreachable_nodes().record_failure(node) {
-            return;
-        }
-        let reads = self.clone();
-        tokio::spawn(async move {
-            let probe = async {
-                loop {
-                    tokio::time::sleep(PROBE_INTERVAL).await;
-                    if reads.peers().lane_extents(node, stream, &shards, None).await.is_ok() {
-                        return reads.unreachable_nodes().record_response(node);
-                    }
-                }
-            };
-            tokio::select! {
-                biased;
-                () = reads.wait_until_draining() => {}
-                _ = tokio::time::timeout(MAX_SKIP_DURATION, probe) => {}
-            }
-        });
     }
 }
 

@@ -212,6 +212,26 @@ async fn rollback_recovery_ends_without_a_direct_link_and_on_all_voters_at_once(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_leader_wins_a_new_term_without_an_election_timeout() {
+    let (_net, mut nodes) = start_cluster(3, |_| ()).await;
+    wait_for_convergence(&nodes).await;
+    let leader = wait_for_leader(&nodes).await;
+    let (follower, term) = ((leader + 1) % 3, nodes[leader].handle().status().term);
+    for index in [leader, follower, (leader + 2) % 3] {
+        nodes[index].stop().await;
+        nodes[index].config.min_election_timeout = 100 * TEST_TIMEOUT;
+        nodes[index].config.max_election_timeout = 200 * TEST_TIMEOUT;
+    }
+    nodes[leader].restart().await;
+    nodes[follower].restart().await;
+    create_stream(&nodes[follower].handle(), "after-the-restart").await;
+    assert_eq!((wait_for_leader(&nodes).await, nodes[leader].handle().status().term), (leader, term + 1));
+    for index in [leader, follower] {
+        nodes[index].stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_failures_lose_no_commands() {
     let (_net, mut nodes) = start_cluster(3, |_| ()).await;
     let mut created_count = 0;

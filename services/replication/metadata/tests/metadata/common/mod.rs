@@ -298,7 +298,7 @@ pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) 
 pub async fn wait_for_leader(nodes: &[TestNode]) -> usize {
     let mut leader_index = None;
     wait_until("a leader", || {
-        // Choose the leader with the highest term, because a restarted node may still consider itself leader of an
+        // Choose the leader with the highest term, because an isolated node may still consider itself leader of an
         // older term.
         leader_index = (0..nodes.len())
             .filter(|&i| nodes[i].is_up() && nodes[i].handle().status().role == RaftRole::Leader)

@@ -12,6 +12,7 @@ import io.opentelemetry.context.propagation.TextMapGetter;
 public final class Tracing {
   private static final TextMapGetter<ConsumedEvent> HEADERS = new TextMapGetter<>() {
     @Override
+    @SuppressWarnings("deprecation") // The application may have an older OpenTelemetry, which calls this.
     public Iterable<String> keys(ConsumedEvent event) {
       return event.headers().stream().map(Header::name).toList();
     }

@@ -177,6 +177,8 @@ mod tests {
         let frame_info = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
         let mut encoder = FrameEncoder::with_frame_info(frame_info, Vec::new());
         encoder.write_all(&random_bytes(100)).unwrap();
+        // Otherwise the encoder knows the content's size, and adds that optional field to the header.
+        encoder.flush().unwrap();
         let mut actual_frame = Vec::new();
         compress_lz4(&random_bytes(100), &mut actual_frame).unwrap();
         assert_eq!(encoder.finish().unwrap(), actual_frame);

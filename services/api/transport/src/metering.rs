@@ -168,7 +168,10 @@ mod tests {
     #[test]
     fn parses_grpc_timeout_header() {
         let parse_timeout = |text: &str| {
-            grpc_timeout(&HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), text.parse().unwrap())]))
+            grpc_timeout(&HeaderMap::from_iter([(
+                "grpc-timeout".parse().unwrap(),
+                text.as_bytes().try_into().unwrap(),
+            )]))
         };
         for (text, expected) in [
             ("2H", Duration::from_secs(7200)),

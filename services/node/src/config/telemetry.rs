@@ -87,7 +87,7 @@ impl TelemetrySection {
             return Some(("endpoint", reason));
         }
         let is_valid_header = |(name, value): (&String, &Secret)| {
-            HeaderName::try_from(name).is_ok() && HeaderValue::try_from(&value.0).is_ok()
+            HeaderName::try_from(name).is_ok() && HeaderValue::from_bytes(value.0.as_bytes()).is_ok()
         };
         if let Some((name, _)) = self.headers.iter().find(|(name, value)| !is_valid_header((name, value))) {
             return Some(("headers", format!("header {name:?} has an invalid name or value")));
@@ -307,7 +307,7 @@ mod tests {
             headers: BTreeMap::from([(name.to_owned(), Secret(value.to_owned()))]),
             ..Default::default()
         };
-        assert!(headers("x-key", "Bearer abc").find_invalid_setting().is_none());
+        assert!(headers("x-key", "Bearer zürich").find_invalid_setting().is_none());
         for (name, value) in [("two words", "x"), ("x", "line\nline")] {
             assert_eq!(headers(name, value).find_invalid_setting().map(|(key, _)| key), Some("headers"));
         }

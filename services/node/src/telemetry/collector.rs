@@ -1,13 +1,14 @@
 //! Connects to the OpenTelemetry collector with OTLP over gRPC or HTTP. An `https://` URL uses the node's own TLS
 //! provider.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use meridian_tls::{ClientTls, HttpDialer, TlsFiles};
 use opentelemetry_http::hyper::HyperClient;
+use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{
     Protocol, SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _,
 };
@@ -15,6 +16,25 @@ use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 
 use crate::config::{OtlpProtocol, TelemetrySection};
+
+/// Adds the headers that a request lacks, because the exporter silently drops values that are not ASCII.
+#[derive(Debug)]
+struct WithHeaders<C>(C, HeaderMap);
+
+impl<C: HttpClient> HttpClient for WithHeaders<C> {
+    fn send_bytes<'client: 'call, 'call>(
+        &'client self,
+        mut request: Request<Bytes>,
+    ) -> BoxFuture<'call, Result<Response<Bytes>, HttpError>>
+    where
+        Self: 'call,
+    {
+        for (name, value) in &self.1 {
+            request.headers_mut().entry(name).or_insert_with(|| value.clone());
+        }
+        self.0.send_bytes(request)
+    }
+}
 
 /// Builds an exporter for `address`, which connects lazily.
 ///
@@ -27,30 +47,30 @@ pub(super) fn build_exporter(
 ) -> Result<SpanExporter, String> {
     let timeout = section.timeout.get();
     let dialer = build_dialer(address, ca, timeout)?;
+    let headers = section.headers.iter().filter_map(|(name, value)| {
+        Some((HeaderName::try_from(name).ok()?, HeaderValue::from_bytes(value.0.as_bytes()).ok()?))
+    });
+    let headers: HeaderMap = headers.collect();
     let build_result = match section.protocol {
         OtlpProtocol::Grpc => {
-            let headers = section.headers.iter().filter_map(|(name, value)| {
-                Some((HeaderName::try_from(name).ok()?, HeaderValue::try_from(&value.0).ok()?))
-            });
             let endpoint = Endpoint::from(address.clone()).timeout(timeout).connect_timeout(timeout);
             SpanExporter::builder()
                 .with_tonic()
                 .with_channel(endpoint.connect_with_connector_lazy(dialer))
-                .with_metadata(MetadataMap::from_headers(headers.collect::<HeaderMap>()))
+                .with_metadata(MetadataMap::from_headers(headers))
                 .with_timeout(timeout)
                 .build()
         }
-        OtlpProtocol::Http => {
-            let headers = section.headers.iter().map(|(name, value)| (name.clone(), value.0.clone()));
-            SpanExporter::builder()
-                .with_http()
-                .with_protocol(Protocol::HttpBinary)
-                .with_http_client(HyperClient::new(dialer, timeout, None))
-                .with_endpoint(address.to_string())
-                .with_headers(headers.collect::<HashMap<_, _>>())
-                .with_timeout(timeout)
-                .build()
-        }
+        OtlpProtocol::Http => SpanExporter::builder()
+            .with_http()
+            .with_protocol(Protocol::HttpBinary)
+            .with_http_client(WithHeaders(HyperClient::new(dialer, timeout, None), headers))
+            .with_endpoint(address.to_string())
+            .with_headers(
+                section.headers.iter().map(|(name, value)| (name.clone(), value.0.clone())).collect(),
+            )
+            .with_timeout(timeout)
+            .build(),
     };
     build_result.map_err(|error| error.to_string())
 }

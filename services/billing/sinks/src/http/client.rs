@@ -98,7 +98,7 @@ impl HttpClient {
     ) -> Result<HttpResponse, String> {
         let secret = self.read_secret()?;
         if let Some(secret) = &secret {
-            let bearer_header = HeaderValue::try_from(format!("Bearer {}", secret.reveal()));
+            let bearer_header = HeaderValue::try_from(format!("Bearer {}", secret.reveal()).into_bytes());
             let mut bearer_header =
                 bearer_header.map_err(|_| "the secret must be a single line that contains only the key")?;
             bearer_header.set_sensitive(true);

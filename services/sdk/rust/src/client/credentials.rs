@@ -72,7 +72,7 @@ impl Credentials {
 }
 
 fn bearer_header(secret: &str) -> Option<HeaderValue> {
-    let mut header_value = HeaderValue::try_from(format!("Bearer {}", secret.trim())).ok()?;
+    let mut header_value = HeaderValue::try_from(format!("Bearer {}", secret.trim()).into_bytes()).ok()?;
     header_value.set_sensitive(true);
     Some(header_value)
 }

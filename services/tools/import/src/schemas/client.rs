@@ -103,7 +103,7 @@ impl RegistrySettings {
             }
         };
         let mut authorization = authorization
-            .map(HeaderValue::try_from)
+            .map(|text| HeaderValue::from_bytes(text.as_bytes()))
             .transpose()
             .map_err(|_| "invalid token for the schema registry: expected a single line")?;
         authorization.iter_mut().for_each(|header| header.set_sensitive(true));

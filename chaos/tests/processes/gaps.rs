@@ -228,8 +228,8 @@ fn returning_region_fetches_retained_events_and_lists_gaps() {
     assert_eq!(read_events_and_gaps(&cluster, "eu", EXPIRED_STREAM), (received_events, reported_gaps));
 }
 
-#[test]
-fn gap_closes_when_region_with_events_returns() {
+/// Returns a cluster in which `eu` has missed events that only `ap` still has, and `ap` is down.
+fn cluster_without_the_holder(stream_options: &[&str]) -> TestCluster {
     let mut cluster = TestCluster::start(ClusterSetup {
         edit_settings: Some(configure_fast_retention),
         ..ClusterSetup::default()
@@ -237,7 +237,9 @@ fn gap_closes_when_region_with_events_returns() {
     let create_stream_args =
         ["stream", "create", ARCHIVED_STREAM, "--partitions", "1", "--retention-bytes", "1GiB"];
     let retention_overrides = ["--region-retention-bytes", "eu=all", "--region-retention-bytes", "ap=all"];
-    let _ = cluster.run_cli(&[&create_stream_args[..], &retention_overrides].concat()).assert_success();
+    let _ = cluster
+        .run_cli(&[&create_stream_args[..], &retention_overrides, stream_options].concat())
+        .assert_success();
     publish_uncompressed(&cluster, ARCHIVED_STREAM, 0..EVENTS_BEFORE_OUTAGE);
     assert_eq!(
         cluster.wait_converged(ARCHIVED_STREAM, WAIT_TIMEOUT).common_event_count,
@@ -271,7 +273,26 @@ fn gap_closes_when_region_with_events_returns() {
     cluster.spawn_node("us");
     cluster.start_node("eu");
     cluster.wait_ready("us");
+    cluster
+}
 
+#[test]
+fn gap_in_ordered_stream_closes_when_region_with_events_returns() {
+    let mut cluster = cluster_without_the_holder(&["--order", "global", "--home", "us"]);
+    let (events, gaps) = wait_for_last_event(&cluster, "eu", ARCHIVED_STREAM);
+    assert!(!gaps.is_empty() && !events.contains_key(&EVENTS_BEFORE_OUTAGE), "{gaps:?}");
+
+    cluster.start_node("ap");
+    let events = wait_until("readers in eu get the events from ap", RETURN_TIMEOUT, || {
+        let (events, gaps) = read_events_and_gaps(&cluster, "eu", ARCHIVED_STREAM);
+        if gaps.is_empty() { Ok(events) } else { Err(format!("{gaps:?}")) }
+    });
+    assert_eq!(events, expected_events(ARCHIVED_STREAM, 0..TOTAL_EVENTS));
+}
+
+#[test]
+fn gap_closes_when_region_with_events_returns() {
+    let mut cluster = cluster_without_the_holder(&[]);
     let list_gaps = |cluster: &TestCluster| -> Vec<Value> {
         cluster.run_cli(&["gap", "list", "--json", "--region", "eu"]).assert_success().json()
     };

@@ -61,7 +61,9 @@ install -m 755 "$here"/deb/* "$package/DEBIAN"
 # Compute the shared library dependencies and their minimum versions. The tool requires a source package's control file.
 mkdir "$work/debian"
 : >"$work/debian/control"
-libraries=$(cd "$work" && dpkg-shlibdeps -O "$usr/bin/meridian" | sed 's/^shlibs:Depends=//')
+# Prefer the distribution's libraries to those of a separately installed compiler.
+multiarch=$(dpkg-architecture --query DEB_HOST_MULTIARCH)
+libraries=$(cd "$work" && dpkg-shlibdeps -l"/lib/$multiarch" -O "$usr/bin/meridian" | sed 's/^shlibs:Depends=//')
 # apt installs ca-certificates by default. As a hard dependency, it would block upgrades of hosts without a package repository.
 cat >"$package/DEBIAN/control" <<END
 Package: meridian

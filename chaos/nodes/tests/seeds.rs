@@ -147,6 +147,13 @@ fn tiering_mutant_is_caught() {
     assert!(simulator(&["mutants", "EvictBeforeUpload"], 0).contains("caught in run"));
 }
 
+/// The command tries the three isolated nodes before it reaches one that can store its audit record.
+#[test]
+fn zones_accept_an_audited_change_while_most_nodes_are_isolated() {
+    let counters = ["zones: every partition written without a zone"];
+    next_seed_reaches("2140008", &["zones aaabc", "authentication"], &counters);
+}
+
 /// The tests whose names start with `zones_` run in the rotation.
 #[test]
 fn zones_are_repaired_and_their_loss_is_survived() {

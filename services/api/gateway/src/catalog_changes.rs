@@ -98,7 +98,7 @@ impl Gateway {
         Ok(self.propose_returning_entry_count(change, CATALOG_PROPOSE_TIMEOUT).await?.0)
     }
 
-    async fn propose_returning_entry_count(
+    pub(crate) async fn propose_returning_entry_count(
         &self,
         change: CatalogChange,
         timeout: Duration,

@@ -16,6 +16,7 @@ use meridian_wire::{ApiError, Reason};
 use tokio::time::Instant;
 
 use crate::audit::changes::AuditedCallOutcome;
+use crate::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use crate::gateway::Gateway;
 use crate::gateway::caller::Caller;
 use crate::system_events::publish_system_events;
@@ -131,12 +132,19 @@ impl Gateway {
         event: &AuditEvent,
         timeout: Duration,
     ) -> Result<(), ApiError> {
-        let json = encode_audit_record(event)?;
+        let (json, started_at) = (encode_audit_record(event)?, Instant::now());
         let Err(lane_error) = self.publish_audit_records(vec![json.clone()], timeout).await else {
             return Ok(());
         };
+        // A node that is cut off must not wait twice, because the client may have several nodes to try.
+        let time_without_leader =
+            if self.catalog().leader().is_some() { Duration::ZERO } else { started_at.elapsed() };
+        let change = CatalogChange::Audit(AuditChange::BufferEvent(json));
         let catalog_error = match self
-            .propose_change(CatalogChange::Audit(AuditChange::BufferEvent(json)))
+            .propose_returning_entry_count(
+                change,
+                CATALOG_PROPOSE_TIMEOUT.saturating_sub(time_without_leader),
+            )
             .await
         {
             Ok(_) => {

@@ -139,17 +139,20 @@ impl<M: StateMachine> RaftPeers<M> {
         Err(ApiError::new(Reason::NotReady, message))
     }
 
-    /// Records a rollback if a peer's log ends with an entry that this node wrote as the leader of its stored vote, but
-    /// lacks. A leader syncs each entry before it sends it, and truncates nothing until its vote changes.
+    /// Records a rollback if a peer's log ends with an entry that this node lacks, but wrote as the leader of its stored
+    /// vote or a later one. A leader syncs each entry before it sends it, and truncates nothing until its vote changes.
     pub(super) async fn check_for_lost_entry(&self, peer_log_end: Option<LogId>) -> io::Result<()> {
+        // The count is zero below feature level 14, where the peers may not support a recovery. During a recovery, the
+        // lost entries are expected.
+        if self.disk_progress.count() == 0 || self.rollback_phase().is_some() {
+            return Ok(());
+        }
         let mut log = self.store.log_store();
         let log_end = log.get_log_state().await?.last_log_id;
-        let own_vote =
-            log.read_vote().await?.filter(|vote| vote.leader_id.node_id == u64::from(self.local_node().0));
-        let is_own_entry =
-            own_vote.zip(peer_log_end).is_some_and(|(vote, end)| end.leader_id == vote.leader_id);
-        // The count is zero below feature level 14, where the peers may not support a recovery.
-        if is_own_entry && peer_log_end > log_end && self.disk_progress.count() > 0 {
+        let is_own_entry = log.read_vote().await?.zip(peer_log_end).is_some_and(|(vote, end)| {
+            end.leader_id.node_id == u64::from(self.local_node().0) && end.leader_id >= vote.leader_id
+        });
+        if is_own_entry && peer_log_end > log_end {
             self.disk_progress.record_lost_writes();
         }
         Ok(())

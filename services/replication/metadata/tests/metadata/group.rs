@@ -139,7 +139,7 @@ async fn follower_log_reveals_a_rollback_within_one_progress_count() {
 /// The lagging follower knows of either a later progress count or a later entry than the snapshot has.
 async fn roll_back_leader(is_count_lost: bool) {
     let (_net, mut nodes) = start_cluster(3, move |config| {
-        // An entry is evidence only if the leader keeps its term while the snapshot is taken.
+        // An entry is evidence only if the leader keeps its role while the snapshot is taken.
         let speedup: u32 = if is_count_lost { 4 } else { 1 };
         config.heartbeat_interval /= speedup;
         config.min_election_timeout /= speedup;
@@ -178,7 +178,10 @@ async fn roll_back_leader(is_count_lost: bool) {
     wait_until("the rollback is detected", || progress.count_after_rollback().is_some()).await;
     handle.begin_rollback_recovery().unwrap();
     progress.resume_after_rollback(progress.count_after_rollback().unwrap());
-    handle.propose(create_stream_command("recovering"), timeout).await.unwrap_err();
+    nodes[leader].stop().await;
+    nodes[leader].restart().await;
+    nodes[leader].handle().propose(create_stream_command("recovering"), timeout).await.unwrap_err();
+    assert_eq!(progress.count_after_rollback(), None, "the rollback is reported only once");
 
     nodes[current].restart().await;
     wait_until("the recovery ends", || !dir.join("rolled-back").exists()).await;

@@ -21,7 +21,8 @@ ip link set pods up
 ip route add 10.96.0.0/24 dev pods
 ip route add fd00:96::/112 dev pods
 
-openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test-ca -keyout ca.key -out ca.crt
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=test-ca -addext keyUsage=keyCertSign \
+    -keyout ca.key -out ca.crt
 openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=kube-apiserver -CA ca.crt -CAkey ca.key \
     -addext basicConstraints=CA:FALSE -addext subjectAltName=IP:10.88.0.1,IP:10.96.0.1,DNS:kubernetes.default.svc -keyout tls.key -out tls.crt
 openssl ecparam -name prime256v1 -genkey -noout -out service-accounts.key

@@ -123,7 +123,8 @@ def cert_manager(namespace: Namespace) -> None:
     requests = wait("each node has a Certificate", lambda: found if len(found := api.items(path)) == 3 else None)
     with tempfile.TemporaryDirectory() as folder:
         ca_key, ca, key = (Path(folder, name) for name in ("ca.key", "ca.crt", "tls.key"))
-        run("openssl", "req", "-x509", *NEW_KEY, "-subj=/CN=Company", "-days=400", f"-keyout={ca_key}", f"-out={ca}")
+        options = ["-subj=/CN=Company", "-days=400", "-addext=keyUsage=keyCertSign"]
+        run("openssl", "req", "-x509", *NEW_KEY, *options, f"-keyout={ca_key}", f"-out={ca}")
         for spec in (request["spec"] for request in requests):
             names = ",".join(f"DNS:{name}" for name in spec["dnsNames"])
             certificate = run(

@@ -464,6 +464,27 @@ async fn next_backup_skips_trailing_transaction_offsets() {
 }
 
 #[tokio::test]
+async fn lane_that_ends_with_a_marker_completes_while_others_are_busy() {
+    let dir = TempDir::new().unwrap();
+    let archive = open_archive(&dir).await;
+    let (idle_lane, busy_lane) = (batch(0, 0, 1).lane, batch(1, 0, 1).lane);
+    let mut pending_lane_ends = HashMap::from([(idle_lane, Offset(3))]);
+    let mut copier = new_copier(&archive, STREAM, 1, None).await;
+    let mut read_cursor = Cursor::start(STREAM);
+    // The consumer skips the marker at offset 2 before the last batch, and never receives a mark.
+    for (next_batch, idle_offset, busy_offset, is_complete) in
+        [(batch(0, 0, 2), 2, 0, false), (batch(1, 0, 1), 2, 1, false), (batch(1, 1, 1), 3, 2, true)]
+    {
+        read_cursor.set(idle_lane.origin, idle_lane.partition, Offset(idle_offset));
+        read_cursor.set(busy_lane.origin, busy_lane.partition, Offset(busy_offset));
+        copier.add_consumed_item(StoredItem::Batch(next_batch), Some(&read_cursor), &mut pending_lane_ends);
+        assert_eq!(pending_lane_ends.is_empty(), is_complete);
+    }
+    let entry = copier.into_entry().await;
+    assert_eq!((entry.total_events(), entry.lane_positions().cursor(STREAM)), (4, read_cursor));
+}
+
+#[tokio::test]
 async fn compares_the_last_batch_below_a_changed_lane_end() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;

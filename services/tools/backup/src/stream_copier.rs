@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use meridian_sdk::{Client, ConsumerOptions, LaneRange, RangeDigest, SdkError, StartFrom, StoredItem, v1};
+use meridian_sdk::{
+    Client, ConsumerOptions, LaneRange, Mark, RangeDigest, SdkError, StartFrom, StoredItem, v1,
+};
 use meridian_types::{Cursor, Lane, Offset, RegionId, StreamId};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -260,7 +262,7 @@ impl<'a> StreamCopier<'a> {
                 let stalled_transactions = consumer.stalled_transactions().borrow().clone();
                 self.defer_stalled_lanes(&stalled_transactions, &mark.cursor, &mut pending_lane_ends);
             }
-            if self.add_item(item, &mut pending_lane_ends) {
+            if self.add_consumed_item(item, consumer.cursor(), &mut pending_lane_ends) {
                 last_progress_at = Instant::now();
             }
             if is_batch {
@@ -337,6 +339,28 @@ impl<'a> StreamCopier<'a> {
             reason: reason.to_owned(),
         };
         self.gaps_to_retry.extend(pending_lane_ends.drain().map(to_deferred_range));
+    }
+
+    /// Like [`Self::add_item`], but also completes the lanes whose last offsets the consumer has skipped, such as a
+    /// transaction marker. Otherwise only a later batch or a mark would, and a consumer that never catches up with a busy
+    /// stream receives no mark. `read_cursor` is the consumer's position after `item`.
+    pub fn add_consumed_item(
+        &mut self,
+        item: StoredItem,
+        read_cursor: Option<&Cursor>,
+        pending_lane_ends: &mut HashMap<Lane, Offset>,
+    ) -> bool {
+        let has_progressed = self.add_item(item, pending_lane_ends);
+        if !has_progressed
+            && let Some(cursor) = read_cursor
+            && pending_lane_ends.iter().any(|(lane, end)| cursor.next(lane.origin, lane.partition) >= *end)
+        {
+            self.add_item(
+                StoredItem::Mark(Mark { cursor: cursor.clone(), caught_up: false }),
+                pending_lane_ends,
+            );
+        }
+        has_progressed
     }
 
     /// Adds a consumed batch, gap or cursor update to the pack. Returns whether the copy made progress, which is false

@@ -46,6 +46,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         event_count,
         bytes_read: bytes,
         matched_event_count,
+        uncompared_streams,
         omissions,
         inconsistencies,
         is_damaged,
@@ -56,7 +57,16 @@ pub async fn run(args: Args) -> CommandOutcome {
     for StreamProblem { stream, message } in &findings {
         eprintln!("{stream}: {message}");
     }
+    for (stream, reason) in &uncompared_streams {
+        eprintln!("{stream}: {}", reason.message());
+    }
     if args.source.json {
+        let not_compared: Option<Vec<_>> = args.against_cluster.then(|| {
+            uncompared_streams
+                .iter()
+                .map(|(stream, reason)| json!({ "stream": stream, "reason": reason }))
+                .collect()
+        });
         let findings: Vec<_> = findings
             .iter()
             .map(|finding| json!({ "stream": finding.stream, "what": finding.message }))
@@ -64,6 +74,7 @@ pub async fn run(args: Args) -> CommandOutcome {
         output::print_json(&json!({
             "backup": backup_number, "cluster": cluster_uuid, "whole": findings.is_empty(), "streams": stream_count, "events": event_count, "bytes": bytes,
             "same_in_cluster": matched_event_count, "lacking": omissions, "inconsistent": inconsistencies, "findings": findings,
+            "not_compared": not_compared,
         }))?;
     } else {
         let integrity_label = if findings.is_empty() { "intact" } else { "NOT INTACT" };

@@ -86,7 +86,7 @@ pub use restore::{
 pub use schema_restore::SchemaRestorePlan;
 pub use staleness::StaleItem;
 pub use usage::{InvoiceNumbers, LastInvoicedMonth, UsageFrameVisitor, read_usage_from_backup};
-pub use verify::{StreamProblem, VerifyReport, verify_backup};
+pub use verify::{StreamProblem, UncomparedReason, VerifyReport, verify_backup};
 
 /// Awaits a spawned task and propagates its panic. Storage requests are spawned so that they keep running, and do not
 /// time out, while the caller is busy for minutes.

@@ -15,6 +15,7 @@ use crate::consistency::unchecked_compaction_fault;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::merge::has_late_event_header;
 use crate::pack::{LaneKey, LanePositions, PackedBatch};
+use crate::previous::is_stream_deleted;
 use crate::survivors::SurvivorComparison;
 use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback};
 
@@ -33,6 +34,8 @@ pub struct VerifyReport {
     pub bytes_read: u64,
     /// The number of events that are identical in the cluster, or `None` if there was no comparison.
     pub matched_event_count: Option<u64>,
+    /// The streams that the comparison with the cluster left out, each as `TENANT/STREAM`.
+    pub uncompared_streams: Vec<(String, UncomparedReason)>,
     /// Messages that describe the data that the backup omits, because that data was unavailable or the credentials
     /// could not read it.
     pub omissions: Vec<String>,
@@ -52,6 +55,26 @@ pub struct StreamProblem {
     pub message: String,
 }
 
+/// Why a stream of the backup was not compared with the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UncomparedReason {
+    Deleted,
+    NoCommonEvents,
+    PermissionDenied,
+}
+
+impl UncomparedReason {
+    pub fn message(self) -> String {
+        let reason = match self {
+            Self::Deleted => "the stream was deleted or recreated",
+            Self::NoCommonEvents => "this region stores none of the backed-up events",
+            Self::PermissionDenied => "permission denied; use credentials that can view the stream",
+        };
+        format!("not compared with the cluster: {reason}")
+    }
+}
+
 /// Reads a backup, by default the latest, and checks every byte against its stored digests. With a client, also
 /// compares it with digests that the region computes from its disks.
 ///
@@ -66,7 +89,7 @@ pub async fn verify_backup(
 ) -> Result<VerifyReport, BackupError> {
     let archive = Archive::open(location).await?;
     let manifest = archive.require_backup(backup_number).await?;
-    let mut cluster = match comparison_client {
+    let cluster = match comparison_client {
         Some(client) => Some(LiveCluster::connect(client, &manifest, location, idle_timeout).await?),
         None => None,
     };
@@ -80,10 +103,13 @@ pub async fn verify_backup(
         ..VerifyReport::default()
     };
     for (index, entry) in manifest.streams.iter().enumerate() {
-        let mut range_hasher = match &mut cluster {
-            Some(cluster) => cluster.hasher_for_stored_ranges(entry, idle_timeout).await?,
-            None => RangeHasher::default(),
+        let comparison = match &cluster {
+            Some(cluster) => Box::pin(cluster.start_comparison(entry, idle_timeout)).await?,
+            None => Ok(RangeHasher::default()),
         };
+        let mut uncompared_reason = comparison.as_ref().err().copied();
+        let mut range_hasher = comparison.unwrap_or_default();
+        let earlier_event_count = report.event_count;
         let mut findings = Vec::new();
         let mut positions = LanePositions::default();
         let mut packs = std::pin::pin!(archive.read_packs(entry).enumerate());
@@ -124,8 +150,13 @@ pub async fn verify_backup(
         }
         report.is_damaged |= !findings.is_empty();
         if let (Some(cluster), Some(matched_events)) = (&cluster, &mut report.matched_event_count) {
-            *matched_events += cluster.compare_range_digests(entry, range_hasher, &mut findings).await?;
+            let match_count = cluster.compare_range_digests(entry, range_hasher, &mut findings).await?;
+            *matched_events += match_count;
+            if match_count == 0 && findings.is_empty() && report.event_count > earlier_event_count {
+                uncompared_reason = uncompared_reason.or(Some(UncomparedReason::NoCommonEvents));
+            }
         }
+        report.uncompared_streams.extend(uncompared_reason.map(|reason| (entry.qualified_name(), reason)));
         let source = cluster.as_ref().and_then(|cluster| cluster.streams_by_id.get(&entry.id));
         findings.extend(unchecked_compaction_fault(entry, source.map(|(_, _, row)| row)));
         let stream = format!("{}/{}", entry.tenant, entry.name);
@@ -147,7 +178,8 @@ pub async fn verify_backup(
 
 /// The cluster that a backup is compared with.
 struct LiveCluster {
-    /// The tenant client, current name and row of each stream. Deleted streams have no entry.
+    client: Client,
+    /// The tenant client, current name and row of each stream that the credentials can see.
     streams_by_id: HashMap<StreamId, (Client, String, v1::Stream)>,
     regions: BTreeMap<RegionId, String>,
 }
@@ -182,29 +214,38 @@ impl LiveCluster {
                 );
             }
         }
-        Ok(Self { streams_by_id, regions: manifest.regions.clone() })
+        Ok(Self { client: client.clone(), streams_by_id, regions: manifest.regions.clone() })
+    }
+
+    /// Returns the hasher for the stream's batches, or the reason why the stream cannot be compared.
+    async fn start_comparison(
+        &self,
+        entry: &StreamEntry,
+        idle_timeout: Duration,
+    ) -> Result<Result<RangeHasher, UncomparedReason>, BackupError> {
+        let Some((client, name, row)) = self.streams_by_id.get(&entry.id) else {
+            let admin = tenant_client(&self.client, &entry.tenant, idle_timeout)?.admin();
+            let lookup = admin.get_stream(&entry.name).await.map_err(BackupError::from);
+            return Ok(Err(match is_stream_deleted(entry.id, lookup)? {
+                true => UncomparedReason::Deleted,
+                false => UncomparedReason::PermissionDenied,
+            }));
+        };
+        match Self::hasher_for_stored_ranges(client, name, row, entry, idle_timeout).await {
+            Err(error) if error.is_not_found() => Ok(Err(UncomparedReason::Deleted)),
+            hasher => hasher.map(Ok),
+        }
     }
 
     /// Returns a hasher that covers only those offset ranges of the stream that this region still stores.
     async fn hasher_for_stored_ranges(
-        &mut self,
+        client: &Client,
+        name: &str,
+        row: &v1::Stream,
         entry: &StreamEntry,
         idle_timeout: Duration,
     ) -> Result<RangeHasher, BackupError> {
-        let Some((client, name, row)) = self.streams_by_id.get(&entry.id) else {
-            return Ok(RangeHasher::default());
-        };
-        let lane_extents = match client.admin().list_lanes(name).await {
-            Ok(lane_extents) => lane_extents,
-            Err(error) => {
-                let error = BackupError::from(error);
-                if !error.is_not_found() {
-                    return Err(error);
-                }
-                self.streams_by_id.remove(&entry.id);
-                return Ok(RangeHasher::default());
-            }
-        };
+        let lane_extents = client.admin().list_lanes(name).await?;
         let horizon = Box::pin(Horizon::read(client, row)).await?;
         let survivors =
             Box::pin(SurvivorComparison::read(client, name, entry, &horizon, idle_timeout)).await?;

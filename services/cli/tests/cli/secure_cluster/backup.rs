@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use meridian_sdk::v1::ShareGroupSettings;
 use meridian_sdk::{Client, ClientOptions};
 use meridian_types::TenantName;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{DevCluster, READY_TIMEOUT, TestUser, first_node_endpoint};
@@ -281,6 +281,43 @@ fn incremental_backup_verifies_and_restores() {
     // A backup with a newer format version is rejected, regardless of its other contents.
     std::fs::write(backups.join("meridian-backup.json"), r#"{"format":9,"cluster":"x"}"#).unwrap();
     assert!(user.run_err("backup verify backups").contains("format 9"));
+}
+
+#[test]
+fn verify_names_the_streams_that_it_does_not_compare() {
+    let user = TestUser(TempDir::new().unwrap());
+    let dev_cluster = user.start_cluster(&user.0.path().join("data"), " --secure");
+    let cluster = "--cluster data/cluster.json";
+    let us = format!("{cluster} --region us");
+    let run_all = |lines: &[&str]| lines.iter().for_each(|line| _ = user.run_ok(&format!("{line} {us}")));
+    run_all(&[
+        "service-account create auditor",
+        "grant create service:auditor viewer default/orders",
+        "api-key create service:auditor --file auditor.key",
+        "stream create carts --partitions 1",
+        "stream create orders --partitions 1",
+    ]);
+    publish(&user, "orders", 0..5, &us);
+    run_all(&["backup create backups"]);
+    let assert_uncompared = |options: &str, reason: &str, streams: &[&str]| {
+        let output = user.run(&format!("backup verify backups --against-cluster --json {us} {options}"));
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.success(), "{options}: {stderr}");
+        let report = parse_json(&String::from_utf8(output.stdout).unwrap());
+        let expected: Value =
+            streams.iter().map(|stream| json!({ "stream": stream, "reason": reason })).collect();
+        assert_eq!(report["not_compared"], expected, "{options}");
+        for stream in streams {
+            assert_eq!(stderr.matches(&format!("{stream}: not compared")).count(), 1, "{stderr}");
+        }
+    };
+    assert_uncompared("", "", &[]);
+    assert_uncompared("--api-key-file auditor.key", "permission_denied", &["default/carts"]);
+    run_all(&["stream trim orders --before now --yes"]);
+    assert_uncompared("", "no_common_events", &["default/orders"]);
+    run_all(&["stream delete carts --yes", "stream delete orders --yes", "stream create orders"]);
+    assert_uncompared("", "deleted", &["default/carts", "default/orders"]);
+    dev_cluster.stop();
 }
 
 #[test]

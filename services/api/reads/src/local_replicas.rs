@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::FutureExt as _;
 use meridian_batch::TransactionMarker;
 use meridian_metadata::catalog::CutOutcome;
+use meridian_region::start_after_expired_gaps;
 use meridian_shard::LaneFrames;
 use meridian_storage::FrameKind;
 use meridian_storage::index::TransactionStatus;
@@ -30,7 +31,7 @@ use crate::visibility::{ReadLimit, lane_visibility};
 
 impl ReadRouter {
     /// Returns the stored extents of a stream's lanes in the local replicas of `shards` and in the bucket. The offsets
-    /// exclude trimmed batches even before the cleaner has deleted them.
+    /// exclude trimmed batches even before the cleaner has deleted them, and an expired gap at a lane's start.
     pub async fn local_lane_extents(
         &self,
         stream: StreamId,
@@ -53,17 +54,25 @@ impl ReadRouter {
                     }
                 }
             }
+            let (gaps, now) = (reads.region().gaps().all_gaps(), reads.clock().now());
+            let region = reads.shard_host().local_origin().region;
             for (lane, state) in lanes {
                 if !shards.contains(&state.shard) || lane.partition == ORDER_PARTITION {
                     continue;
                 }
                 let trim_offset = catalog.trimmed_before_offset(lane).min(state.end_offset);
-                let start_offset = if trim_offset > state.start_offset {
+                let mut start_offset = if trim_offset > state.start_offset {
                     // A trim deletes only whole batches.
                     reader.batch_start_offset(lane, trim_offset)?
                 } else {
                     state.start_offset
                 };
+                let gaps_end = start_after_expired_gaps(&gaps, (lane, &state), &catalog, region, now);
+                if gaps_end > start_offset {
+                    // This replica may have events of the region's gap.
+                    let first_stored = reader.first_stored_offset(lane, &state)?.min(state.end_offset);
+                    start_offset = start_offset.max(gaps_end.min(first_stored));
+                }
                 let offset_at_time = match time {
                     Some(time) => reader.offset_at_time(lane, time)?,
                     None => None,

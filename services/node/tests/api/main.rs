@@ -28,6 +28,7 @@ mod filtered_groups;
 mod filters;
 mod flood;
 mod forwarding;
+mod gaps;
 mod group_stats;
 mod groups;
 mod home_conversion;

@@ -14,6 +14,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::{Catalog, RegionRow, RetentionPolicy};
 use meridian_mirror::DroppedFramesHandler;
 use meridian_shard::{EarlyDeletion, LogReader, ReadError};
+use meridian_storage::index::LaneState;
 use meridian_storage::{DroppedFrameRun, DroppedLaneSummary, Frame};
 use meridian_types::generation::Generation;
 use meridian_types::home::ORDER_PARTITION;
@@ -106,6 +107,36 @@ pub fn unfilled_gaps(gap: &Gap, state: &Catalog, region: RegionId, now: Timestam
         (part, status)
     });
     evaluated.filter(|(_, status)| *status != GapStatus::NoLongerRelevant).collect()
+}
+
+/// Returns a lane's start offset, advanced past the `gaps` at that start whose events the region's own limits would have
+/// deleted. Retention deletes only stored frames, so it stops before such a gap. `gaps` must be sorted by offset.
+///
+/// [`GapStatus::Expired`] is not enough, because the origin may have dropped those events early.
+pub fn start_after_expired_gaps(
+    gaps: &[Gap],
+    (lane, stored): (Lane, &LaneState),
+    state: &Catalog,
+    region: RegionId,
+    now: Timestamp,
+) -> Offset {
+    let mut start = stored.start_offset;
+    for gap in gaps.iter().filter(|gap| gap.lane == lane) {
+        if !gap.offsets().contains(&start) {
+            continue;
+        }
+        let retention = state.retention_policy(lane.stream, region);
+        let retained_bytes = stored.total_bytes.saturating_sub(stored.dropped_bytes);
+        let exceeds_size_limit = gap.end_offset >= retention.size_counts_from
+            && retention.max_bytes_per_lane.is_some_and(|limit| retained_bytes >= limit);
+        // The recorded time of evicted events can be too early.
+        let evicted =
+            intersect_ranges(Some(start..gap.end_offset), &ranges_tiered_elsewhere(state, lane, region));
+        if exceeds_size_limit || evicted.is_empty() && has_gap_expired(gap, &retention, now) {
+            start = gap.end_offset;
+        }
+    }
+    start
 }
 
 /// Returns the part of a gap that other regions may have evicted and that `region` wants. Unlike deleted events, it
@@ -491,6 +522,40 @@ mod tests {
             unreachable_regions: vec![],
             cause: GapCause::NeverReceived,
         }
+    }
+
+    #[test]
+    fn lane_start_passes_only_expired_gaps_that_contain_it() {
+        let mut state = build_tiered_catalog();
+        let later_gap = Gap {
+            start_offset: Offset(50),
+            end_offset: Offset(60),
+            newest_event_received_at: Timestamp(1000),
+            ..tiered_gap()
+        };
+        let gaps = [Gap { start_offset: Offset(10), ..tiered_gap() }, later_gap];
+        let start = |state: &Catalog, start_offset, now_ms| {
+            let stored = LaneState {
+                shard: state.shard_of(TIERED_LANE).unwrap(),
+                tenant: TenantId::DEFAULT,
+                start_offset: Offset(start_offset),
+                end_offset: Offset(70),
+                last_hlc: Hlc::ZERO,
+                last_batch_max_timestamp: Timestamp(0),
+                max_timestamp: Timestamp(0),
+                total_bytes: 700,
+                total_events: 70,
+                dropped_bytes: 600,
+                trailing_hole_len: 0,
+            };
+            start_after_expired_gaps(&gaps, (TIERED_LANE, &stored), state, RegionId(2), Timestamp(now_ms)).0
+        };
+        assert_eq!(start(&state, 10, DAY_MS), 10, "the origin deleted the events early");
+        assert_eq!(start(&state, 10, DAY_MS + 10), 50);
+        assert_eq!(start(&state, 10, DAY_MS + 1000), 60);
+        assert_eq!(start(&state, 9, DAY_MS + 1000), 9, "an event precedes the gaps");
+        upload(&mut state, 1, 10..70);
+        assert_eq!(start(&state, 10, DAY_MS + 1000), 10, "another bucket has the events");
     }
 
     #[test]

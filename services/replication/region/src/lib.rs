@@ -87,7 +87,7 @@ pub use config::RegionConfig;
 pub use convert::{forward_result_from_wire, forward_result_to_wire, publish_from_wire, publish_to_wire};
 pub use eviction_limits::EvictionLimits;
 pub use former_replicas::delete_former_replicas;
-pub use gap_recorder::{GapRecorder, GapStatus, record_gap_frames, unfilled_gaps};
+pub use gap_recorder::{GapRecorder, GapStatus, record_gap_frames, start_after_expired_gaps, unfilled_gaps};
 pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_region_restored;

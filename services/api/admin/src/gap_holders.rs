@@ -19,6 +19,8 @@ pub struct GapHolders {
     whole: BTreeSet<RegionName>,
     /// The regions that have some of them, or did not answer.
     possible: BTreeSet<RegionName>,
+    /// The regions that did not answer for the gap's lane.
+    unreachable: BTreeSet<RegionName>,
 }
 
 impl GapHolders {
@@ -30,8 +32,9 @@ impl GapHolders {
         ranges: &[RemoteOffsetRange],
         silent: BTreeSet<RegionName>,
     ) -> Self {
-        let mut holders = Self { whole: BTreeSet::new(), possible: silent };
+        let mut holders = Self { whole: BTreeSet::new(), possible: silent.clone(), unreachable: silent };
         for range in ranges {
+            holders.unreachable.remove(&range.region);
             let stored = subtract_ranges(Some(range.start_offset..range.end_offset), &range.gaps);
             if stored.iter().any(|part| part.start <= required_start && part.end >= gap.end) {
                 holders.whole.insert(range.region.clone());
@@ -51,8 +54,20 @@ type RegionsByGap = BTreeMap<(Lane, Offset), GapHolders>;
 pub struct RegionsByGapCache(Mutex<RegionsByGap>);
 
 impl RegionsByGapCache {
-    /// Returns the regions that store every event missing in `gap`.
-    pub fn regions_holding(&self, catalog: &Catalog, gap: &Gap) -> BTreeSet<RegionName> {
+    /// Returns the regions from which readers can fetch every event missing in `gap`.
+    pub fn reachable_holders(&self, catalog: &Catalog, gap: &Gap) -> BTreeSet<RegionName> {
+        let mut holders = self.regions_holding(catalog, gap);
+        // Any entry of the lane will do, because a fill moves the gap's start.
+        let cache = self.0.lock();
+        if let Some((_, cached)) = cache.range((gap.lane, Offset::ZERO)..=(gap.lane, Offset(u64::MAX))).next()
+        {
+            holders.retain(|region| !cached.unreachable.contains(region));
+        }
+        holders
+    }
+
+    /// Returns the regions that store every event missing in `gap`. A region's bucket counts even if it is unreachable.
+    fn regions_holding(&self, catalog: &Catalog, gap: &Gap) -> BTreeSet<RegionName> {
         let cached = self.0.lock().get(&(gap.lane, gap.start_offset)).map(|holders| holders.whole.clone());
         let mut holders = cached.unwrap_or_default();
         // A gap that is being filled changes faster than the cache.
@@ -92,9 +107,12 @@ impl RegionsByGapCache {
 
 #[cfg(test)]
 mod tests {
-    use meridian_metadata::catalog::{CatalogChange, RegionRemovalStep};
+    use meridian_metadata::catalog::{
+        CatalogChange, RegionRemovalStep, StreamSettings, TenantKey, TierChange, TierLane,
+    };
     use meridian_region::GapCause;
-    use meridian_types::{NodeId, Origin, Partition, RegionId, StreamId, Timestamp};
+    use meridian_types::settings::{LocalRetention, Setting as _};
+    use meridian_types::{NodeId, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 
     use super::*;
     use crate::consequences::tests::{applied, create, plain, three_regions};
@@ -103,10 +121,8 @@ mod tests {
         names.iter().map(|name| RegionName::new(*name).unwrap()).collect()
     }
 
-    #[test]
-    fn holder_that_is_leaving_does_not_let_the_other_holder_leave() {
-        let catalog = applied(&three_regions(), &[create(plain())]);
-        let gap = Gap {
+    fn gap_from_10_to_20() -> Gap {
+        Gap {
             lane: Lane { stream: StreamId(1), partition: Partition(0), origin: Origin::first(RegionId(1)) },
             start_offset: Offset(10),
             end_offset: Offset(20),
@@ -114,11 +130,53 @@ mod tests {
             newest_event_received_at: Timestamp(1),
             unreachable_regions: Vec::new(),
             cause: GapCause::NeverReceived,
+        }
+    }
+
+    #[test]
+    fn unreachable_bucket_serves_no_reader_but_must_not_leave() {
+        let (gap, us) = (gap_from_10_to_20(), RegionId(1));
+        let labels = [(LocalRetention::LABEL.to_owned(), "0".to_owned())].into();
+        let key = TenantKey { tenant_id: TenantId::DEFAULT.0, version: 1, ..TenantKey::default() };
+        let setup = [
+            create(StreamSettings { labels, ..plain() }),
+            CatalogChange::from_tier_change(us, TierChange::RegisterStore("1".to_owned())),
+            CatalogChange::from_tier_change(us, TierChange::PutKey(key)),
+        ];
+        let catalog = applied(&three_regions(), &setup);
+        let current = catalog.tier_or_empty(catalog.stream(gap.lane.stream).unwrap(), us);
+        let mut next = (*current).clone();
+        let tiered = TierLane { end: Offset(30), ..TierLane::default() };
+        (next.manifest, next.key_version, next.lanes) = ("manifest".into(), 1, [(gap.lane, tiered)].into());
+        let catalog = applied(&catalog, &[CatalogChange::commit_tier(&current, &next)]);
+
+        let cache = RegionsByGapCache::default();
+        assert_eq!(cache.reachable_holders(&catalog, &gap), names(&["us"]), "no answer yet");
+        let poll_with_silent_node = |ranges: &[RemoteOffsetRange]| {
+            let holders = GapHolders::new(Offset(5)..Offset(20), Offset(5), ranges, names(&["us"]));
+            cache.replace_all([((gap.lane, Offset(5)), holders)].into());
         };
+        poll_with_silent_node(&[]);
+        assert_eq!(cache.reachable_holders(&catalog, &gap), names(&[]));
+        assert_eq!(cache.possible_sole_holders(&catalog, &gap), names(&["us"]));
+        poll_with_silent_node(&[RemoteOffsetRange {
+            region: RegionName::new("us").unwrap(),
+            node: NodeId(1),
+            start_offset: Offset::ZERO,
+            end_offset: Offset(30),
+            gaps: Vec::new(),
+        }]);
+        assert_eq!(cache.reachable_holders(&catalog, &gap), names(&["us"]), "another node serves the lane");
+    }
+
+    #[test]
+    fn holder_that_is_leaving_does_not_let_the_other_holder_leave() {
+        let catalog = applied(&three_regions(), &[create(plain())]);
+        let gap = gap_from_10_to_20();
         let cache = RegionsByGapCache::default();
         assert_eq!(cache.possible_sole_holders(&catalog, &gap), names(&["us", "eu", "uk"]), "no answer yet");
 
-        let holders = GapHolders { whole: names(&["eu", "uk"]), possible: BTreeSet::new() };
+        let holders = GapHolders { whole: names(&["eu", "uk"]), ..GapHolders::default() };
         cache.replace_all([((gap.lane, gap.start_offset), holders)].into());
         assert_eq!(cache.possible_sole_holders(&catalog, &gap), names(&[]));
         let begin = RegionRemovalStep::Begin { discard_history: false };
@@ -146,7 +204,8 @@ mod tests {
             GapHolders::new(Offset(10)..Offset(20), Offset(10), &ranges, names(&["silent"])),
             GapHolders {
                 whole: names(&["earlier-gap"]),
-                possible: names(&["shorter-gap", "silent", "starts-inside"])
+                possible: names(&["shorter-gap", "silent", "starts-inside"]),
+                unreachable: names(&["silent"]),
             }
         );
     }

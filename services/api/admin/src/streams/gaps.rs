@@ -53,7 +53,7 @@ impl Admin {
                 is_expired: *status == GapStatus::Expired,
                 held_by: self
                     .regions_by_gap()
-                    .regions_holding(&state, gap)
+                    .reachable_holders(&state, gap)
                     .iter()
                     .map(ToString::to_string)
                     .collect(),
@@ -146,7 +146,7 @@ impl Admin {
         let state = self.catalog().state();
         let unrecoverable_gaps = self.reads().active_gaps().into_iter().filter(|(gap, status)| {
             *status == GapStatus::WithinRetention
-                && self.regions_by_gap().regions_holding(&state, gap).is_empty()
+                && self.regions_by_gap().reachable_holders(&state, gap).is_empty()
         });
         let events: u64 = unrecoverable_gaps.map(|(gap, _)| gap.event_count()).sum();
         let label = RegionLabel { region: self.local_node().region.to_string() };

@@ -1,6 +1,6 @@
 //! Computes a group's lag: the events that its members have yet to receive.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::StreamExt as _;
@@ -11,12 +11,13 @@ use meridian_gateway::regional_history::hide_superseded_history;
 use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_storage::index::TransactionStatus;
-use meridian_types::{Cursor, Lane, Offset, Partition, Timestamp};
+use meridian_types::{Cursor, Hlc, Lane, Offset, Partition, Timestamp};
 use meridian_wire::{ApiError, v1};
 
 use crate::manager::GroupManager;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_read::{LaneBatch, read_with_permit};
+use meridian_reads::reads::ReadRouter;
 use meridian_reads::remote_ranges::{RemoteOffsetRange, RemoteOffsetRanges};
 use meridian_reads::routed_read::read_lane_in_region;
 use meridian_reads::visibility::quarantine_end;
@@ -53,8 +54,8 @@ impl GroupManager {
         }
         let now = self.clock().now();
         let oldest_event_ages = futures::stream::iter(lagging_lanes).map(|(lane, next_offset)| async move {
-            let stored_at = match hlc_at(self.gateway(), lane, next_offset).await {
-                Ok(Some(hlc)) => Some(hlc.time()),
+            let stored_at = match self.event_stored_at(lane, next_offset).await {
+                Ok(Some(stored_at)) => Some(stored_at),
                 Ok(None) => Some(self.retention_cutoff(row).unwrap_or(now)),
                 Err(_) => None,
             };
@@ -74,6 +75,29 @@ impl GroupManager {
                 gone_in_ms: None,
             });
         Ok((lag_by_partition, total_lag))
+    }
+
+    /// Returns when the event at `offset` was stored, or `None` if this region has deleted it. In a gap, another region
+    /// supplies the time. If no reachable region has the event, returns the time of the gap's newest event.
+    pub(crate) async fn event_stored_at(
+        &self,
+        lane: Lane,
+        offset: Offset,
+    ) -> Result<Option<Timestamp>, ApiError> {
+        if let Some(hlc) = hlc_at(self.gateway(), lane, offset).await? {
+            return Ok(Some(hlc.time()));
+        }
+        let gaps = self.reads().gaps_of_streams(|stream| stream == lane.stream);
+        let Some((gap, _)) = gaps.iter().find(|(gap, _)| gap.lane == lane && gap.offsets().contains(&offset))
+        else {
+            return Ok(None);
+        };
+        // Spawn the lookup for the same reason as in `readable_offset_ranges`.
+        let lookup = tokio::spawn(hlc_in_other_region(self.reads().clone(), lane, offset));
+        match tokio::time::timeout(REMOTE_RANGE_LOOKUP_TIMEOUT, lookup).await {
+            Ok(Ok(hlc)) => Ok(Some(hlc.map_or(gap.newest_event_received_at, Hlc::time))),
+            _ => Err(self.gateway().not_ready_error()),
+        }
     }
 
     /// Returns the time before which this region's age limit has expired the stream's events. `None` if the region also
@@ -249,6 +273,21 @@ impl GroupManager {
         }
         Err(next_offset)
     }
+}
+
+/// Returns the HLC of the batch at `offset`, if a reachable node of another region has it.
+async fn hlc_in_other_region(reads: ReadRouter, lane: Lane, offset: Offset) -> Option<Hlc> {
+    let shards = BTreeSet::from([reads.shard_of(lane)?]);
+    let ranges = reads.remote_offset_ranges(lane.stream, &shards, None).await.remove(&lane)?;
+    for range in ranges {
+        if (range.start_offset..range.end_offset).contains(&offset)
+            && let Ok((batches, _)) = reads.peers().read_lane(range.node, lane, offset, 1).await
+            && let Some(batch) = batches.first().filter(|batch| batch.previous_end() <= offset)
+        {
+            return Some(Hlc(batch.hlc));
+        }
+    }
+    None
 }
 
 fn is_undeliverable(batch: &LaneBatch) -> bool {

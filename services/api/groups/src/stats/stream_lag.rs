@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_coordination::subscription::OriginFilter;
-use meridian_gateway::subscribe::next_event::hlc_at;
 use meridian_metadata::catalog::StreamRow;
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::remote_ranges::RemoteOffsetRanges;
@@ -39,7 +38,7 @@ pub(super) struct LookupDeadlines {
 struct NextDeliverableEvent {
     /// The event's offset, or the lane's end offset if no deliverable event remains.
     offset: Offset,
-    /// When the event was stored. `None` if this region does not store the event.
+    /// When the event was stored. `None` if this region has deleted the event.
     stored_at: Option<Timestamp>,
     /// The lane's last stable offset and its end at the time of the lookup.
     stable_and_end_offsets: (Offset, Offset),
@@ -276,12 +275,11 @@ async fn look_up_next_event(
     start: Offset,
 ) -> Option<NextDeliverableEvent> {
     let offset = manager.first_lagging_offset(extent, start).await.ok()?;
-    let hlc = if offset < extent.end_offset {
-        hlc_at(manager.gateway(), extent.lane, offset).await.ok()?
+    let stored_at = if offset < extent.end_offset {
+        manager.event_stored_at(extent.lane, offset).await.ok()?
     } else {
         None
     };
-    let stored_at = hlc.map(meridian_types::Hlc::time);
     Some(NextDeliverableEvent {
         offset,
         stored_at,

@@ -1,6 +1,7 @@
 //! One node's address, files and process.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -43,6 +44,7 @@ pub struct Node {
     pub has_damaged_volume: Cell<bool>,
     has_damaged_database: Cell<bool>,
     has_lost_all_volume_files: Cell<bool>,
+    watched_files: RefCell<BTreeMap<PathBuf, fs::File>>,
 }
 
 impl Node {
@@ -68,6 +70,7 @@ impl Node {
                     has_damaged_volume: Cell::default(),
                     has_damaged_database: Cell::default(),
                     has_lost_all_volume_files: Cell::default(),
+                    watched_files: RefCell::default(),
                 });
             }
         }
@@ -130,6 +133,7 @@ impl Node {
             ""
         };
         let scrub = if plan.storage.scrubs { ", scrub_every = '2s'" } else { "" };
+        let overwrite = if plan.storage.overwrites_deleted { ", overwrite_deleted = true" } else { "" };
         let cleanup =
             if plan.runs(Workload::Compaction) || plan.tiering.is_some() || plan.deletion().is_some() {
                 ", retention_check_every = '1s', dropped_leaves_within = '10s'"
@@ -144,7 +148,7 @@ impl Node {
              listen = {{ client = '{host}:7401', peer = '{host}:7501', admin = '{host}:{ADMIN_PORT}', kafka = '{host}:{KAFKA_PORT}' }}\n\
              auth.required = {authentication}\n\
              log.level = {log_level:?}\n\
-             storage = {{ file_bytes = '16MiB', stock = 1{scrub}{cleanup} }}\n\
+             storage = {{ file_bytes = '16MiB', stock = 1{scrub}{overwrite}{cleanup} }}\n\
              [cluster]\n\
              uuid = '00000000-0000-4000-8000-000000000001'\n\
              founding_delay = '0s'\n"
@@ -221,12 +225,29 @@ impl Node {
         self.find_block(|block| block.contains(text))
     }
 
-    /// Returns the first file with a matching block. Skips files that the node deletes meanwhile.
+    /// Keeps the current volume files open, so that [`Self::find_block`] also searches the blocks that their deletion frees.
+    pub fn watch_volume_files(&self) {
+        let paths = files_under(format!("{}/volume", self.host).as_ref()).expect("the disk is accessible");
+        let volume_files =
+            paths.into_iter().filter(|path| path.extension().is_some_and(|suffix| suffix == "rounds"));
+        *self.watched_files.borrow_mut() =
+            volume_files.filter_map(|path| Some((path.clone(), fs::File::open(path).ok()?))).collect();
+    }
+
+    /// Whether the node has deleted a watched file.
+    pub fn has_freed_blocks(&self) -> bool {
+        self.watched_files.borrow().keys().any(|path| !path.exists())
+    }
+
+    /// Returns the first file with a matching block. Skips unwatched files that the node deletes meanwhile.
     pub fn find_block(&self, mut matches: impl FnMut(&str) -> bool) -> Option<PathBuf> {
         let mut paths = files_under(self.host.to_string().as_ref()).expect("the disk is accessible");
+        let watched_files = self.watched_files.borrow();
+        paths.extend(watched_files.keys().filter(|path| !path.exists()).cloned());
         paths.sort();
         paths.into_iter().find(|path| {
-            let bytes = fs::read(path).unwrap_or_default();
+            let bytes =
+                watched_files.get(path).map_or_else(|| fs::read(path), read_from_start).unwrap_or_default();
             let mut written =
                 bytes.chunks(BLOCK_BYTES).filter(|block| **block != [0_u8; BLOCK_BYTES][..block.len()]);
             written.any(|block| matches(&String::from_utf8_lossy(block)))
@@ -297,6 +318,11 @@ impl Node {
         }
         Ok(format!("byte {offset} of {}, {from_end} blocks before the last", path.display()))
     }
+}
+
+fn read_from_start(file: &fs::File) -> io::Result<Vec<u8>> {
+    let mut bytes = vec![0; file.metadata()?.len() as usize];
+    file.read_exact_at(&mut bytes, 0).map(|()| bytes)
 }
 
 fn files_under(path: &Path) -> io::Result<Vec<PathBuf>> {

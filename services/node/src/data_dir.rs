@@ -182,6 +182,7 @@ impl DataDir {
         if let Some(part) = lost_groups.first() {
             return Err(DataDirError::SubdirectoryLost { dir: layout.root, subdirectory: *part });
         }
+        let disk = disk.overwriting_deleted(config.storage.overwrite_deleted == Some(true));
         Ok(Self { layout, identity, volume_disk: Arc::new(disk), _lock: lock })
     }
 }

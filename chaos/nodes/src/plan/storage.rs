@@ -9,6 +9,7 @@ use super::{Action, Plan, Workload, pick};
 
 /// Gives the options their own generator, so that they do not change the rest of a seed's plan.
 const SEED_SALT: u64 = 0x6469_736b_7300_0000;
+const FIRST_OVERWRITING_SEED: u64 = 2_150_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -21,6 +22,8 @@ pub struct StorageOptions {
     pub damage: Damage,
     /// Whether the nodes scrub every few seconds. A damaged volume must then be intact in the end.
     pub scrubs: bool,
+    /// Whether the nodes have `storage.overwrite_deleted`.
+    pub overwrites_deleted: bool,
     /// Whether a region rebuilds its indexes after the workloads.
     pub rebuilds_index: bool,
     /// Whether the first region loses two nodes after the workloads.
@@ -93,6 +96,7 @@ impl StorageOptions {
             kills_restores: random.random_bool(0.4) && (backs_up_bank || plan.runs(Workload::Backup)),
             damage: if is_damaged { damage } else { FlippedBit },
             scrubs: (random.random_bool(0.7) || damage == UnreadableSectors) && is_damaged,
+            overwrites_deleted: plan.seed >= FIRST_OVERWRITING_SEED && plan.seed % 5 < 3,
             rebuilds_index: random.random_bool(0.3) && keeps_all_nodes && plan.runs(Workload::Retention),
             restores_shards,
             restores_under_load: random.random_bool(0.8) && restores_shards && plan.shards_per_region > 1,
@@ -138,7 +142,7 @@ impl StorageOptions {
     }
 
     /// The texts for a plan's heading, and whether each applies.
-    pub(super) fn labels(self) -> [(bool, &'static str); 18] {
+    pub(super) fn labels(self) -> [(bool, &'static str); 19] {
         [
             (self.backs_up_bank, "bank backup"),
             (self.kills_restores, "killed restore"),
@@ -149,6 +153,7 @@ impl StorageOptions {
             (self.damage == Damage::RollbackWithinRun, "rollback within a run"),
             (self.damage == Damage::RollbackAcrossRestart, "rollback across a restart"),
             (self.scrubs, "scrubbing"),
+            (self.overwrites_deleted, "overwriting"),
             (self.rebuilds_index, "index rebuild"),
             (self.restores_shards && !self.restores_under_load, "idle shard restore"),
             (self.restores_under_load, "shard restore under load"),

@@ -146,6 +146,9 @@ impl Table<'_> {
 
     async fn check_after_faults(&self, mut resumed: Scan) -> Result<(), Violation> {
         let (context, cluster) = (self.context, &self.context.cluster);
+        if cluster.plan.storage.overwrites_deleted {
+            self.nodes().for_each(Node::watch_volume_files);
+        }
         self.eventually(async || {
             let end = self.end().await?;
             self.scan(context.random_region(), &mut resumed, Some(&end), CHECK_INTERVAL).await
@@ -267,6 +270,9 @@ impl Table<'_> {
                 let detail = format!("the value of event {number} is still in {}", path.display());
                 return Err(RemovedValuesAreErased.violated(detail));
             }
+        }
+        if self.nodes().any(Node::has_freed_blocks) {
+            self.context.count("compaction: free blocks searched");
         }
         if has_found_value {
             self.context.count("compaction: only surviving values found on disk");

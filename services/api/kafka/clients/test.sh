@@ -265,7 +265,11 @@ fi
 if [[ -n "$has_compaction" ]]; then
     start compaction --regions us
     echo 'Kafka clients: compaction, on one node'
-    pytest --basetemp "$folder/consumers" test_compaction.py test_gaps.py
+    pytest --basetemp "$folder/consumers" test_compaction.py test_gaps.py -k 'not per_connection'
+    end
+    printf '\n[kafka]\ngap_resets_per_connection = true\n' >>"$folder/compaction/us-1/node.toml"
+    start compaction --regions us
+    pytest --basetemp "$folder/resets" test_gaps.py -k 'per_connection or kafka_python'
     end
 fi
 if [[ -n "$has_zones" ]]; then

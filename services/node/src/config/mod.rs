@@ -299,11 +299,21 @@ pub struct KafkaSection {
     /// Maximum `transaction.timeout.ms` that a producer may request, like Kafka's `transaction.max.timeout.ms`. Flink
     /// requests one hour. An abandoned transaction blocks the consumers of its partitions until it times out.
     pub max_transaction_timeout: ConfigDuration,
+    /// Whether the offset reset after a gap applies only to the connection that reached the gap. No consumer can then
+    /// skip events because of another one, but franz-go and kafkajs reread the partition once, and kafka-go stops at a gap.
+    /// If unset, clients other than Java and librdkafka are recognised by address and `client.id`, and `meridian check`
+    /// warns.
+    #[schemars(example = true)]
+    pub gap_resets_per_connection: Option<bool>,
 }
 
 impl Default for KafkaSection {
     fn default() -> Self {
-        Self { auto_create_topics: false, max_transaction_timeout: ConfigDuration::from_millis(15 * 60_000) }
+        Self {
+            auto_create_topics: false,
+            max_transaction_timeout: ConfigDuration::from_millis(15 * 60_000),
+            gap_resets_per_connection: None,
+        }
     }
 }
 
@@ -404,6 +414,11 @@ pub struct StorageSection {
     pub retention_check_every: ConfigDuration,
     /// Maximum time until deleted events are removed from the disk. Most are removed sooner.
     pub dropped_leaves_within: ConfigDuration,
+    /// Whether to overwrite volume files with zeros before deleting them, so that deleted events do not stay in free disk
+    /// blocks. This writes up to one more byte for each byte stored. If unset, files are only deleted, and
+    /// `meridian check` warns if a stream is compacted or restricted to some regions.
+    #[schemars(example = true)]
+    pub overwrite_deleted: Option<bool>,
     /// Maximum amount of this region's own events to retain past their retention until every other region has mirrored
     /// them. `0B` disables this. These events are not retained when the disk is full.
     pub held_for_regions: ByteSize,
@@ -435,6 +450,7 @@ impl Default for StorageSection {
             stock: 2,
             retention_check_every: ConfigDuration::from_millis(10_000),
             dropped_leaves_within: ConfigDuration::from_millis(24 * 3_600_000),
+            overwrite_deleted: None,
             held_for_regions: ByteSize::from_mib(10 << 10),
             when_full: DiskFullAction::Refuse,
             scrub_bytes_per_second: ByteSize::from_mib(8),

@@ -70,6 +70,7 @@ pub(super) fn serve(
             .unwrap_or(usize::MAX),
         idle_timeout: CONNECTION_IDLE_TIMEOUT,
         grpc_port: node.config.listen.client.port(),
+        gap_resets_per_connection: node.config.kafka.gap_resets_per_connection == Some(true),
     };
     let incoming = accept_connections(listeners, "kafka", slots, &node.metrics);
     let incoming =

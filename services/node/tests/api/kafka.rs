@@ -222,7 +222,14 @@ async fn gap_is_fetched_remotely_or_reported() {
     assert_eq!(client.fetch("us.a", 4).await, Ok(vec![4]));
     assert_eq!(client.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, 0);
     // All these connections have one address and client id. franz-go looks up offsets on a second connection.
-    for (software_name, starts) in [("librdkafka", [0, 4]), ("kgo", [4, 4])] {
+    for (software_name, per_connection, starts) in
+        [("librdkafka", None, [0, 4]), ("kgo", None, [4, 4]), ("kgo", Some(true), [0, 4])]
+    {
+        if per_connection.is_some() {
+            stop_node(&mut eu).await;
+            eu.config.kafka.gap_resets_per_connection = per_connection;
+            eu.restart().await;
+        }
         let (mut notified, mut other) = (KafkaClient::connect(&eu).await, KafkaClient::connect(&eu).await);
         let hello =
             ApiVersionsRequest::default().with_client_software_name(StrBytes::from_static_str(software_name));
@@ -231,6 +238,11 @@ async fn gap_is_fetched_remotely_or_reported() {
         assert_eq!(notified.fetch("us.a", 2).await, Err(ResponseError::OffsetOutOfRange));
         assert_eq!(other.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, starts[0], "{software_name}");
         assert_eq!(notified.offset_at("us.a", LIST_OFFSETS_EARLIEST).await, starts[1], "{software_name}");
+        if per_connection.is_some() {
+            assert_eq!(notified.fetch("us.a", 0).await, Ok(vec![0, 1]));
+            assert_eq!(notified.fetch("us.a", 2).await, Ok(vec![4]), "the reread crosses the gap");
+            assert_eq!(other.fetch("us.a", 2).await, Err(ResponseError::OffsetOutOfRange));
+        }
     }
 
     ap.restart().await;

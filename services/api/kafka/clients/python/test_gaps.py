@@ -67,6 +67,18 @@ def test_earliest_resumes_after_the_gap(library: str, java: Programs, topic: str
     assert received(consumer) == EVENTS
 
 
+@pytest.mark.parametrize(
+    ("library", "reread"), [("librdkafka", []), ("sarama", []), ("franz-go", BEFORE_GAP), ("kafkajs", BEFORE_GAP)]
+)
+def test_resets_per_connection_reread_at_most_once(
+    library: str, reread: list[tuple[int, str]], java: Programs, topic: str
+) -> None:
+    """Needs a node with `kafka.gap_resets_per_connection`."""
+    consumer = Application(java, library, "committed", "us", topic)
+    consumer.wait_for(["d"])
+    assert received(consumer) == [*reread, *EVENTS]
+
+
 def test_earliest_resumes_after_the_gap_in_kafka_python(topic: str) -> None:
     member = KafkaPython().member("us", topic, [topic])
     events: list[Event] = []

@@ -17,6 +17,7 @@ use crate::backend::{ReadRequest, ReadResult};
 use crate::error_codes;
 use crate::fetch::aborted::AbortedTransactions;
 use crate::fetch_response::{PartitionRecords, PartitionResponse};
+use crate::notices::ReportedGap;
 use crate::topic::names::Topic;
 
 /// Backend memory permits for the batches read, held until the response has been sent.
@@ -29,8 +30,7 @@ pub(crate) struct FetchCollector {
     in_flight_reads: Vec<(usize, bool)>,
     budget: FetchByteBudget,
     memory_permits: MemoryPermits,
-    /// Lanes whose requested offset is missing, each with its next available offset.
-    gap_resume_offsets: Vec<(Lane, Offset)>,
+    reported_gaps: Vec<ReportedGap>,
 }
 
 /// Read progress of one partition.
@@ -58,6 +58,8 @@ pub(crate) struct PartitionReadState {
     /// Whether the requested offset has been checked against the end of the partition.
     is_fetch_offset_checked: bool,
     omits_empty_batches: bool,
+    /// The read crosses gaps that end at or before this offset, instead of reporting them.
+    passable_gaps_end: Option<Offset>,
     /// The broker from which the client should fetch instead.
     preferred_replica: Option<BrokerId>,
 }
@@ -118,6 +120,7 @@ impl PartitionReadState {
             has_unreadable_data,
             is_fetch_offset_checked,
             omits_empty_batches: false,
+            passable_gaps_end: None,
             preferred_replica: None,
         }
     }
@@ -160,11 +163,15 @@ impl PartitionReadState {
         if batches.iter().any(|batch| self.topic.predates(batch)) {
             return Err(ResponseError::NotLeaderOrFollower);
         }
+        (self.high_watermark, self.last_stable_offset) = (end_offset, stable_offset);
         if self.next_offset < start_offset {
-            return Err(ResponseError::OffsetOutOfRange);
+            if self.passable_gaps_end < Some(start_offset) {
+                return Err(ResponseError::OffsetOutOfRange);
+            }
+            (self.next_offset, self.has_unreadable_data) = (start_offset, false);
+            return Ok(None);
         }
-        (self.log_start_offset, self.high_watermark, self.last_stable_offset) =
-            (start_offset, end_offset, stable_offset);
+        self.log_start_offset = start_offset;
         // Report a stalled transaction only if the latest read found it and this partition has no batches to return.
         self.stalled_transactions.retain(|(state, _)| *state == State::Skipped);
         let is_reportable =
@@ -248,7 +255,7 @@ impl FetchCollector {
             in_flight_reads: Vec::new(),
             budget: FetchByteBudget::new(bytes),
             memory_permits: Vec::new(),
-            gap_resume_offsets: Vec::new(),
+            reported_gaps: Vec::new(),
         }
     }
 
@@ -264,6 +271,14 @@ impl FetchCollector {
         for partition_read in self.partitions.iter_mut().flatten() {
             partition_read.omits_empty_batches = true;
         }
+    }
+
+    /// Reads past each lane's gaps that end at or before the offset that `passable_end` returns.
+    pub fn allow_crossing_gaps(&mut self, passable_end: impl Fn(Lane) -> Option<Offset>) {
+        self.partitions
+            .iter_mut()
+            .flatten()
+            .for_each(|read| read.passable_gaps_end = passable_end(read.lane));
     }
 
     /// Redirects the partitions that `choose` selects. Only their offsets are read, because clients discard batches that
@@ -328,18 +343,21 @@ impl FetchCollector {
         {
             let Ok(partition_read) = &mut self.partitions[index] else { continue };
             let result = result.map_err(|error| to_kafka_fetch_error(&error));
-            let gap = result
-                .as_ref()
-                .ok()
-                .filter(|result| result.start_offset > partition_read.next_offset)
-                .map(|result| (partition_read.lane, result.start_offset));
+            let gap =
+                result.as_ref().ok().filter(|result| result.start_offset > partition_read.next_offset).map(
+                    |result| ReportedGap {
+                        lane: partition_read.lane,
+                        fetch_offset: partition_read.fetch_offset,
+                        resume_offset: result.start_offset,
+                    },
+                );
             match result.and_then(|result| partition_read.add_result(result, wants_batches, &mut self.budget))
             {
                 Ok(permit) => self.memory_permits.extend(permit),
                 // Return the batches already read. The next fetch reports the error.
                 Err(_) if !partition_read.batches.is_empty() => partition_read.is_response_full = true,
                 Err(error) => {
-                    self.gap_resume_offsets.extend(gap);
+                    self.reported_gaps.extend(gap);
                     self.partitions[index] = Err(error);
                 }
             }
@@ -352,8 +370,8 @@ impl FetchCollector {
     }
 
     /// Lanes that get OFFSET_OUT_OF_RANGE because events are missing, and the offset at which each resumes.
-    pub fn gap_resume_offsets(&self) -> &[(Lane, Offset)] {
-        &self.gap_resume_offsets
+    pub fn reported_gaps(&self) -> &[ReportedGap] {
+        &self.reported_gaps
     }
 
     /// Tells the client of stalled or skipped transactions, by failing each affected partition with
@@ -593,19 +611,34 @@ mod tests {
             collector_before_gap.next_reads();
             collector_before_gap.add_results(vec![read]);
         }
-        assert!(collector_before_gap.gap_resume_offsets().is_empty());
+        assert!(collector_before_gap.reported_gaps().is_empty());
         assert_eq!(batch_counts(collector_before_gap), [2]);
         let mut collector_at_gap = new_collector(&[10], 1 << 20, 1 << 20);
         collector_at_gap.next_reads();
         collector_at_gap.add_results(vec![read_with_gap()]);
         assert_eq!(
-            collector_at_gap.gap_resume_offsets().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(),
+            collector_at_gap.reported_gaps().iter().map(|gap| gap.resume_offset.0).collect::<Vec<_>>(),
             [20]
         );
         assert_eq!(
             collector_at_gap.into_responses().0[0].data.error_code,
             ResponseError::OffsetOutOfRange.code()
         );
+    }
+
+    #[test]
+    fn crosses_only_gaps_up_to_the_passable_end() {
+        for (passable_end, next_reads) in [(19, vec![]), (20, vec![(0, 20, true)])] {
+            let mut collector = new_collector(&[10], 1 << 20, 1 << 20);
+            collector.allow_crossing_gaps(|_| Some(Offset(passable_end)));
+            collector.next_reads();
+            let result =
+                read_result(0..0, 30).map(|result| ReadResult { start_offset: Offset(20), ..result });
+            collector.add_results(vec![result]);
+            assert_eq!(collector.reported_gaps().len(), 1 - next_reads.len());
+            assert_eq!(collector.has_more_data(), !next_reads.is_empty());
+            assert_eq!(planned_reads(&mut collector), next_reads);
+        }
     }
 
     #[test]

@@ -83,6 +83,7 @@ async fn handle_fetch<C: Caller>(
     );
     notices.forget_passed_gaps(collector.fetch_offsets());
     notices.record_rewinds(collector.fetch_offsets());
+    collector.allow_crossing_gaps(|lane| notices.passable_gaps_end(lane));
     if options.read_committed {
         collector.enable_read_committed();
     }
@@ -98,10 +99,7 @@ async fn handle_fetch<C: Caller>(
     {
         collector.fail_partitions(ResponseError::NotLeaderOrFollower);
     }
-    collector
-        .gap_resume_offsets()
-        .iter()
-        .for_each(|(lane, resume_offset)| notices.record_gap(*lane, *resume_offset));
+    collector.reported_gaps().iter().for_each(|gap| notices.record_gap(*gap));
     if version >= FIRST_VERSION_WITH_STALL_ERRORS {
         collector.report_stalled_transactions(|lane, fetch_offset, transactions| {
             notices.record_transaction_notices(lane, fetch_offset, transactions)

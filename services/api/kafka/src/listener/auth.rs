@@ -139,7 +139,10 @@ impl<B: Backend> ConnectionAuth<B> {
     }
 
     fn new_session(&self, caller: B::Caller) -> Session<B::Caller> {
-        let notices = self.listener.notices.for_connection(self.library());
+        let notices = self
+            .listener
+            .notices
+            .for_connection(self.library(), self.listener.settings.gap_resets_per_connection);
         Session::new(caller, self.peer.address.ip(), self.listener.groups.clone()).with_notices(notices)
     }
 }

@@ -36,6 +36,8 @@ pub struct ListenerSettings {
     pub idle_timeout: Duration,
     /// The port suggested to gRPC and HTTP clients that connect here by mistake.
     pub grpc_port: u16,
+    /// Whether a gap changes the offset lookups only of the connection that reached it, whatever the client library.
+    pub gap_resets_per_connection: bool,
 }
 
 /// Serves connections until `shutdown` is cancelled, then waits for in-flight requests.

@@ -28,6 +28,7 @@ const SETTINGS: ListenerSettings = ListenerSettings {
     max_pending_request_bytes: 1024 * 1024,
     idle_timeout: Duration::from_secs(5),
     grpc_port: 7400,
+    gap_resets_per_connection: false,
 };
 
 /// A test client with its own listener.

@@ -6,7 +6,9 @@
 //! at the end of the gap. Other clients still get the events before the gap.
 //!
 //! Consumers on one host, or behind one proxy, often share a client id. Their connections tell them apart, except for
-//! the offset lookups of a library that may use another connection than for its fetches.
+//! the offset lookups of a library that may use another connection than for its fetches. With
+//! `kafka.gap_resets_per_connection`, those lookups get the real start. The client then reads up to the gap again, and
+//! its fetches cross the gap without a second error.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -30,8 +32,20 @@ const MAX_GAP_NOTICES: usize = 16 * 1024;
 
 pub(super) type GapNoticeMap = HashMap<(ClientKey, Lane), GapNotice>;
 
+/// A fetch that got OFFSET_OUT_OF_RANGE because of a gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ReportedGap {
+    pub lane: Lane,
+    pub fetch_offset: Offset,
+    /// The next available offset.
+    pub resume_offset: Offset,
+}
+
 pub(super) struct GapNotice {
+    fetch_offset: Offset,
     resume_offset: Offset,
+    /// Whether the client has since fetched an offset before `fetch_offset`.
+    has_rewound: bool,
     sent_at: Instant,
     ttl: Duration,
     connection: Weak<ConnectionNotices>,
@@ -52,8 +66,7 @@ impl Notices {
         }
     }
 
-    /// Records that the client got OFFSET_OUT_OF_RANGE, and that the next available offset is `resume_offset`.
-    pub fn record_gap(&self, lane: Lane, resume_offset: Offset) {
+    pub fn record_gap(&self, ReportedGap { lane, fetch_offset, resume_offset }: ReportedGap) {
         let (notices, client) = self.gap_notices();
         let mut gaps = notices.lock();
         if gaps.len() >= MAX_GAP_NOTICES {
@@ -64,7 +77,17 @@ impl Notices {
             .get(&key)
             .filter(|last| last.resume_offset == resume_offset && last.connection.ptr_eq(&connection))
             .map_or(GAP_NOTICE_TTL, |last| if last.is_valid() { last.ttl } else { REPEATED_GAP_NOTICE_TTL });
-        gaps.insert(key, GapNotice { resume_offset, sent_at: Instant::now(), ttl, connection });
+        gaps.insert(
+            key,
+            GapNotice {
+                fetch_offset,
+                resume_offset,
+                has_rewound: false,
+                sent_at: Instant::now(),
+                ttl,
+                connection,
+            },
+        );
     }
 
     /// If a gap in `lane` was recently reported to the client, returns the offset at which the client should
@@ -76,6 +99,16 @@ impl Notices {
         notice.is_valid().then_some(notice.resume_offset)
     }
 
+    /// Returns the offset up to which the client's fetches may cross gaps, because it has been reset to before the last
+    /// gap that it was told of.
+    pub fn passable_gaps_end(&self, lane: Lane) -> Option<Offset> {
+        let gaps =
+            self.connection.gap_notices.as_ref().filter(|_| self.connection.may_miss_gap_notices)?.lock();
+        gaps.get(&(ClientKey::default(), lane))
+            .filter(|notice| notice.has_rewound)
+            .map(|notice| notice.resume_offset)
+    }
+
     /// Removes the notices of the gaps that the client's fetch offsets have passed. A later offset on another connection
     /// does not count, because it may be that of another consumer with the same client id.
     pub fn forget_passed_gaps(&self, fetch_offsets: impl Iterator<Item = (Lane, Offset)>) {
@@ -85,8 +118,9 @@ impl Notices {
             return;
         }
         for (lane, offset) in fetch_offsets {
-            if let Entry::Occupied(entry) = gaps.entry((client.clone(), lane)) {
-                let notice = entry.get();
+            if let Entry::Occupied(mut entry) = gaps.entry((client.clone(), lane)) {
+                let notice = entry.get_mut();
+                notice.has_rewound |= offset < notice.fetch_offset;
                 let is_notified_connection = notice.connection.as_ptr() == Arc::as_ptr(&self.connection);
                 if offset == notice.resume_offset || (offset > notice.resume_offset && is_notified_connection)
                 {
@@ -101,14 +135,38 @@ impl Notices {
 mod tests {
     use super::super::tests_support::{LANE, connect};
     use super::*;
+    use crate::client_library::ClientLibrary;
+
+    fn gap_ending_at(resume_offset: u64) -> ReportedGap {
+        ReportedGap { lane: LANE, fetch_offset: Offset(5), resume_offset: Offset(resume_offset) }
+    }
+
+    #[test]
+    fn only_a_client_that_missed_its_notice_crosses_the_gap_after_a_reset() {
+        for (library, per_connection, expected_end) in [
+            (ClientLibrary::Other, true, Some(Offset(7))),
+            (ClientLibrary::Other, false, None),
+            (ClientLibrary::Java, true, None),
+        ] {
+            let node = Notices::default();
+            let [consumer, other] = [(); 2].map(|()| node.for_connection(library, per_connection));
+            consumer.record_gap(gap_ending_at(7));
+            let passable_ends = [5, 0, 5, 7].map(|fetch_offset| {
+                consumer.forget_passed_gaps([(LANE, Offset(fetch_offset))].into_iter());
+                assert_eq!(other.passable_gaps_end(LANE), None);
+                consumer.passable_gaps_end(LANE)
+            });
+            assert_eq!(passable_ends, [None, expected_end, expected_end, None], "{library:?}");
+        }
+    }
 
     #[test]
     fn consumers_that_share_a_client_id_get_their_own_gap_notices() {
         let node = Notices::default();
         for software_name in ["apache-kafka-java", "librdkafka", "confluent-kafka-python"] {
             let consumers = [(); 3].map(|()| connect(&node, software_name, "shared"));
-            consumers[1].record_gap(LANE, Offset(7));
-            consumers[2].record_gap(LANE, Offset(9));
+            consumers[1].record_gap(gap_ending_at(7));
+            consumers[2].record_gap(gap_ending_at(9));
             assert_eq!(connect(&node, "kgo", "shared").resume_offset(LANE), None);
             let starts = consumers.map(|consumer| consumer.resume_offset(LANE));
             assert_eq!(starts, [None, Some(Offset(7)), Some(Offset(9))]);
@@ -119,7 +177,7 @@ mod tests {
     async fn slow_consumer_passes_a_gap_at_its_second_attempt() {
         let consumer = connect(&Notices::default(), "apache-kafka-java", "a");
         for expected_start in [None, Some(Offset(7))] {
-            consumer.record_gap(LANE, Offset(7));
+            consumer.record_gap(gap_ending_at(7));
             tokio::time::advance(Duration::from_secs(300)).await;
             assert_eq!(consumer.resume_offset(LANE), expected_start);
         }
@@ -136,7 +194,7 @@ mod tests {
             (&other_id, 7, true),
             (&same_id, 9, true),
         ] {
-            notified.record_gap(LANE, Offset(7));
+            notified.record_gap(gap_ending_at(7));
             client.forget_passed_gaps([(LANE, Offset(fetch_offset))].into_iter());
             let expected = remains.then_some(Offset(7));
             let starts = [&other_id, &same_id, &notified].map(|client| client.resume_offset(LANE));

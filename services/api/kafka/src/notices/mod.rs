@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::gaps::GapNoticeMap;
+pub(crate) use self::gaps::ReportedGap;
 use self::transactions::{SentNoticesByLane, StalledTransactionNotices};
 use crate::client_library::ClientLibrary;
 
@@ -32,6 +33,8 @@ struct NodeNoticeStore {
 struct ConnectionNotices {
     /// `None` if the client may look up offsets on another connection, so that the node must hold its gap notices.
     gap_notices: Option<Mutex<GapNoticeMap>>,
+    /// Whether the connection holds its gap notices although the client may look up offsets on another one.
+    may_miss_gap_notices: bool,
     transaction_notices: Mutex<SentNoticesByLane>,
     opened_at: Option<Instant>,
 }
@@ -47,9 +50,10 @@ pub(crate) struct Notices {
 
 impl Notices {
     /// Returns a handle for a new connection.
-    pub fn for_connection(&self, library: ClientLibrary) -> Self {
+    pub fn for_connection(&self, library: ClientLibrary, gap_resets_per_connection: bool) -> Self {
         let connection = ConnectionNotices {
-            gap_notices: library.uses_one_connection().then(Mutex::default),
+            gap_notices: (gap_resets_per_connection || library.uses_one_connection()).then(Mutex::default),
+            may_miss_gap_notices: gap_resets_per_connection && !library.uses_one_connection(),
             transaction_notices: Mutex::default(),
             opened_at: Some(Instant::now()),
         };
@@ -78,7 +82,7 @@ mod tests_support {
     pub const LANE: Lane = Lane { stream: StreamId(1), partition: Partition(0), origin: LOCAL_ORIGIN };
 
     pub fn connect(node: &Notices, software_name: &str, id: &'static str) -> Notices {
-        node.for_connection(ClientLibrary::from_software_name(software_name))
+        node.for_connection(ClientLibrary::from_software_name(software_name), false)
             .for_client(Ipv4Addr::LOCALHOST.into(), StrBytes::from_static_str(id))
     }
 }

@@ -301,6 +301,7 @@ mod tests {
 
     use super::*;
     use crate::fake::{FakeBackend, LOCAL_ORIGIN, REMOTE_ORIGIN, build_batch};
+    use crate::notices::ReportedGap;
 
     /// Returns the error code, offset, timestamp and epoch of each partition.
     async fn query_offsets(
@@ -378,7 +379,11 @@ mod tests {
         backend.trim(lane, Offset(2));
         let (_, extents) = topic_and_lane_offsets(&backend.caller(), "orders", None, true).await.unwrap();
         for (gap_end, expected_start) in [(1, 1), (3, 3), (9, 4)] {
-            notices.record_gap(lane, Offset(gap_end));
+            notices.record_gap(ReportedGap {
+                lane,
+                fetch_offset: Offset::ZERO,
+                resume_offset: Offset(gap_end),
+            });
             assert_eq!(skip_reported_gap(extents[&lane], &notices).start_offset, Offset(expected_start));
         }
     }

@@ -300,7 +300,7 @@ fn verify_names_the_streams_that_it_does_not_compare() {
     publish(&user, "orders", 0..5, &us);
     run_all(&["backup create backups"]);
     let assert_uncompared = |options: &str, reason: &str, streams: &[&str]| {
-        let output = user.run(&format!("backup verify backups --against-cluster --json {us} {options}"));
+        let output = user.run(&format!("backup verify backups --against-cluster --json {us}{options}"));
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{options}: {stderr}");
         let report = parse_json(&String::from_utf8(output.stdout).unwrap());
@@ -312,7 +312,7 @@ fn verify_names_the_streams_that_it_does_not_compare() {
         }
     };
     assert_uncompared("", "", &[]);
-    assert_uncompared("--api-key-file auditor.key", "permission_denied", &["default/carts"]);
+    assert_uncompared(" --api-key-file auditor.key", "permission_denied", &["default/carts"]);
     run_all(&["stream trim orders --before now --yes"]);
     assert_uncompared("", "no_common_events", &["default/orders"]);
     run_all(&["stream delete carts --yes", "stream delete orders --yes", "stream create orders"]);

@@ -83,6 +83,15 @@ pub trait Disk: Send + Sync + 'static {
     /// Any I/O error.
     fn remove(&self, name: &str) -> io::Result<()>;
 
+    /// Removes a file that may contain events. A disk may overwrite it first, so its open handles can then read zeros, and
+    /// a crash can leave it partly zeroed.
+    ///
+    /// # Errors
+    /// Same as [`Disk::remove`].
+    fn erase(&self, name: &str) -> io::Result<()> {
+        self.remove(name)
+    }
+
     /// Syncs the directory, which makes changes to file names durable.
     ///
     /// # Errors

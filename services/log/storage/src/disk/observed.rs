@@ -81,6 +81,10 @@ impl Disk for ObservedDisk {
         self.disk.remove(name)
     }
 
+    fn erase(&self, name: &str) -> io::Result<()> {
+        self.disk.erase(name)
+    }
+
     fn sync_dir(&self) -> io::Result<()> {
         self.disk.sync_dir()
     }

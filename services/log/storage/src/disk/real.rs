@@ -28,6 +28,7 @@ pub struct RealDisk {
     // Kept open only for its lock, which the OS releases when the process exits, even on `kill -9`.
     lock_file: File,
     io_mode_state: Arc<SharedIoModeState>,
+    overwrites_deleted: bool,
 }
 
 /// State shared by all descriptors that choose between direct and buffered I/O.
@@ -64,17 +65,39 @@ impl RealDisk {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock_file, io_mode_state: Arc::default() })
+        let data_dir = Arc::new(DataDir::open(dir)?);
+        Ok(Self { data_dir, lock_file, io_mode_state: Arc::default(), overwrites_deleted: false })
+    }
+
+    /// Makes [`Disk::erase`] and [`DiskFile::zero_range`] write zeros. Otherwise they change only the file system's
+    /// metadata, and the old bytes stay on the device.
+    #[must_use]
+    pub fn overwriting_deleted(mut self, overwrites_deleted: bool) -> Self {
+        self.overwrites_deleted = overwrites_deleted;
+        self
+    }
+
+    fn overwrite(&self, name: &str) -> io::Result<()> {
+        let file = self.open_uncached(name)?;
+        file.zero_range(0, file.len()?)?;
+        file.sync_data()
     }
 
     fn path(&self, name: &str) -> PathBuf {
         self.data_dir.dir().join(name)
     }
 
-    fn open_file(&self, options: &OpenOptions, name: &str) -> io::Result<(PathBuf, File)> {
+    fn open_file(&self, options: &OpenOptions, name: &str) -> io::Result<RealFile> {
         let path = self.path(name);
         let file = options.open(&path).map_err(|error| self.data_dir.annotate_error(error))?;
-        Ok((path, file))
+        Ok(RealFile {
+            data_dir: Arc::clone(&self.data_dir),
+            path,
+            file,
+            direct_writer: None,
+            write_timer: None,
+            overwrites_deleted: self.overwrites_deleted,
+        })
     }
 
     fn open_direct(
@@ -82,9 +105,9 @@ impl RealDisk {
         name: &str,
         io_modes: Option<Arc<SharedIoModeState>>,
     ) -> io::Result<Arc<dyn DiskFile>> {
-        let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
-        let direct_writer = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
-            match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&path) {
+        let buffered = self.open_file(OpenOptions::new().read(true).write(true), name)?;
+        let direct_writer = if is_direct_io_safe(fstatfs(&buffered.file)?.filesystem_type()) {
+            match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&buffered.path) {
                 Ok(file) => Some(DirectWriter { file, is_direct_io_unsupported: AtomicBool::new(false) }),
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => None,
                 Err(error) => return Err(error),
@@ -94,13 +117,7 @@ impl RealDisk {
         };
         let write_timer =
             io_modes.map(|state| WriteTimer { io_mode_state: state, unsynced_write: Mutex::default() });
-        Ok(Arc::new(RealFile {
-            data_dir: Arc::clone(&self.data_dir),
-            path,
-            file,
-            direct_writer,
-            write_timer,
-        }))
+        Ok(Arc::new(RealFile { direct_writer, write_timer, ..buffered }))
     }
 
     pub fn dir(&self) -> &Path {
@@ -118,14 +135,7 @@ impl Drop for RealDisk {
 
 impl Disk for RealDisk {
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
-        Ok(Arc::new(RealFile {
-            data_dir: Arc::clone(&self.data_dir),
-            path,
-            file,
-            direct_writer: None,
-            write_timer: None,
-        }))
+        Ok(Arc::new(self.open_file(OpenOptions::new().read(true).write(true), name)?))
     }
 
     fn open_uncached(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -137,15 +147,9 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let (path, file) =
-            self.open_file(OpenOptions::new().read(true).write(true).create(true).truncate(true), name)?;
-        Ok(Arc::new(RealFile {
-            data_dir: Arc::clone(&self.data_dir),
-            path,
-            file,
-            direct_writer: None,
-            write_timer: None,
-        }))
+        Ok(Arc::new(
+            self.open_file(OpenOptions::new().read(true).write(true).create(true).truncate(true), name)?,
+        ))
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
@@ -158,6 +162,17 @@ impl Disk for RealDisk {
 
     fn remove(&self, name: &str) -> io::Result<()> {
         fs::remove_file(self.path(name)).map_err(|error| self.data_dir.annotate_error(error))
+    }
+
+    fn erase(&self, name: &str) -> io::Result<()> {
+        // Remove the file in any case, or a full or damaged disk could never free its space.
+        if self.overwrites_deleted
+            && let Err(error) = self.overwrite(name)
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            tracing::error!(file = name, %error, "cannot overwrite a file before deleting it, so its events may stay in free disk blocks; wipe the disk when you retire it");
+        }
+        self.remove(name)
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -197,6 +212,7 @@ struct RealFile {
     direct_writer: Option<DirectWriter>,
     /// Times each write and fsync. `None` unless the file was opened with `open_for_synced_writes`.
     write_timer: Option<WriteTimer>,
+    overwrites_deleted: bool,
 }
 
 /// Times each round (one write and fsync), and feeds the result to the I/O mode selector.
@@ -408,12 +424,13 @@ impl DiskFile for RealFile {
             return Ok(());
         }
         let flags = FallocateFlags::FALLOC_FL_ZERO_RANGE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        match self.preallocate(flags, byte_offset, len) {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                write_zeros(byte_offset, len, |zeros, byte_offset| self.write_at(zeros, byte_offset))
+        if !self.overwrites_deleted {
+            match self.preallocate(flags, byte_offset, len) {
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => {}
+                result => return result,
             }
-            result => result,
         }
+        write_zeros(byte_offset, len, |zeros, byte_offset| self.write_at(zeros, byte_offset))
     }
 
     fn sync_data(&self) -> io::Result<()> {

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit};
@@ -47,16 +47,18 @@ impl VolumeFiles {
         let file = VolumeFile {
             file_number,
             synced_len: AtomicU64::new(synced_len),
+            is_removed: AtomicBool::new(false),
             cache: Arc::clone(&self.cache),
         };
         self.files_by_number.write().insert(file_number, Arc::new(file));
     }
 
-    /// Unregisters a volume file that compaction has released. Reads in progress still complete. Returns `true` if the
+    /// Unregisters a volume file that compaction has released. Reads in progress fail with `NotFound`. Returns `true` if the
     /// file has no readers and can be reused.
     pub fn remove(&self, number: u64) -> bool {
         self.removed_files.write().insert(number);
         let file = self.files_by_number.write().remove(&number);
+        file.iter().for_each(|file| file.is_removed.store(true, Ordering::SeqCst));
         let has_no_readers = file.is_some_and(|file| Arc::into_inner(file).is_some());
         self.cache.open_files.lock().retain(|(file_number, _)| *file_number != number);
         has_no_readers
@@ -98,6 +100,7 @@ pub(super) struct VolumeFile {
     file_number: u64,
     /// Length in bytes of the file's durable prefix. The writer advances it after each sync.
     synced_len: AtomicU64,
+    is_removed: AtomicBool,
     cache: Arc<OpenFileCache>,
 }
 
@@ -121,14 +124,21 @@ impl VolumeFile {
 
     /// Fills `buf` with the file's bytes, starting at `byte_offset`. Behaves like [`DiskFile::read_at`].
     pub fn read_at(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
-        self.cache.get(self.file_number)?.read_at(buf, byte_offset)
+        self.cache.get(self.file_number)?.read_at(buf, byte_offset)?;
+        self.check_not_removed()
     }
 
     /// Fills `buf` from `byte_offset`, bypassing the page cache. See [`DiskFile::read_at_uncached`].
     pub fn read_at_uncached(&self, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
         let file = self.cache.get(self.file_number)?;
         // An uncached read may open an extra descriptor.
-        self.cache.retry_on_fd_limit(|| file.read_at_uncached(buf, byte_offset))
+        self.cache.retry_on_fd_limit(|| file.read_at_uncached(buf, byte_offset))?;
+        self.check_not_removed()
+    }
+
+    /// Call this after a read. [`Disk::erase`] may have zeroed the bytes, which must not count as damage.
+    fn check_not_removed(&self) -> io::Result<()> {
+        if self.is_removed.load(Ordering::SeqCst) { Err(io::ErrorKind::NotFound.into()) } else { Ok(()) }
     }
 }
 
@@ -208,6 +218,19 @@ mod tests {
 
         fn on_close(&self) {
             self.open_count.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn read_of_a_removed_file_returns_no_bytes_that_may_be_erased() {
+        let disk = SimDisk::new(1);
+        disk.create(&volume_file_name(1)).unwrap().write_at(&[7; 8], 0).unwrap();
+        let files = VolumeFiles::new(Arc::new(disk));
+        files.add(1, 8);
+        let file = files.get(1).unwrap();
+        assert!(!files.remove(1), "the file has a reader");
+        for result in [file.read_at(&mut [0; 8], 0), file.read_at_uncached(&mut [0; 8], 0)] {
+            assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::NotFound));
         }
     }
 

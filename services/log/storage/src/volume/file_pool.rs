@@ -114,10 +114,9 @@ impl SpareFilePool {
             next_id = next_id.max(spare_file_id.map_or(0, |n| n + 1));
             // A spare file loses its `.part` suffix only after a sync, so its contents need no check. Check its
             // length, because the configured file size may have changed.
-            if !name_suffix.ends_with(PARTIAL_FILE_SUFFIX)
-                && !name_suffix.ends_with(RECYCLED_FILE_SUFFIX)
-                && disk.open(&name)?.len()? == file_bytes
-            {
+            if is_recycled_file(&name) {
+                disk.erase(&name)?;
+            } else if !name_suffix.ends_with(PARTIAL_FILE_SUFFIX) && disk.open(&name)?.len()? == file_bytes {
                 ready_files.push_back(name);
             } else {
                 disk.remove(&name)?;
@@ -260,7 +259,7 @@ impl SpareFilePool {
     pub fn recycle(&self, number: u64, has_no_readers: bool) -> io::Result<()> {
         let name = volume_file_name(number);
         let should_reuse = has_no_readers && self.should_recycle(&name)?;
-        let result = if should_reuse { self.recycle_as_spare(&name) } else { self.disk.remove(&name) };
+        let result = if should_reuse { self.recycle_as_spare(&name) } else { self.disk.erase(&name) };
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
@@ -299,7 +298,7 @@ impl SpareFilePool {
             ready_files.drain(..).partition(|name| is_recycled_file(name));
         *ready_files = zeroed_files;
         drop(ready_files);
-        recycled_files.iter().try_for_each(|name| self.disk.remove(name)).map_err(WriteError::Fatal)
+        recycled_files.iter().try_for_each(|name| self.disk.erase(name)).map_err(WriteError::Fatal)
     }
 
     /// Returns the number of files recycled since startup.

@@ -247,7 +247,7 @@ impl Volume {
         // Remove files that an earlier process released but did not get to delete.
         for number in files_awaiting_removal {
             let file_name = volume_file_name(number);
-            disk.remove(&file_name).map_err(|source| VolumeError::Io {
+            disk.erase(&file_name).map_err(|source| VolumeError::Io {
                 action: "remove",
                 file_name,
                 source,

@@ -265,14 +265,15 @@ impl VolumeReader {
         location: FrameLocation,
         read: impl FnOnce(&VolumeFile, &mut [u8], u64) -> io::Result<()>,
     ) -> Result<Vec<u8>, ReadError> {
-        let Some(file) = self.files.get(location.file_number) else {
-            let was_removed = self.files.was_removed(location.file_number);
-            return Err(if was_removed {
+        let unless_released = |error| {
+            if self.files.was_removed(location.file_number) {
                 ReadError::FileReleased(location)
             } else {
-                ReadError::OutOfBounds(location)
-            });
+                error
+            }
         };
+        let file = self.files.get(location.file_number);
+        let file = file.ok_or_else(|| unless_released(ReadError::OutOfBounds(location)))?;
         let frame_len = location.len as usize;
         let end_byte =
             location.byte_offset.checked_add(frame_len as u64).ok_or(ReadError::OutOfBounds(location))?;
@@ -284,7 +285,8 @@ impl VolumeReader {
             return Err(ReadError::OutOfBounds(location));
         }
         let mut bytes = vec![0; frame_len];
-        read(&file, &mut bytes, location.byte_offset).map_err(|source| ReadError::Io { location, source })?;
+        read(&file, &mut bytes, location.byte_offset)
+            .map_err(|source| unless_released(ReadError::Io { location, source }))?;
         Ok(bytes)
     }
 }

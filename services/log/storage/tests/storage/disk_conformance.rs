@@ -145,6 +145,23 @@ fn real_disk_conforms() {
     check_uncached_writes_are_visible(&disk);
 }
 
+/// An open handle shows what the device still holds after a file is deleted.
+#[test]
+fn erased_file_is_overwritten_only_on_request() {
+    for (overwrites_deleted, remaining_byte) in [(false, 7), (true, 0)] {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path()).unwrap().overwriting_deleted(overwrites_deleted);
+        let mut bytes = vec![7; 300 * BLOCK_BYTES + 5];
+        let file = disk.create("events").unwrap();
+        file.write_at(&bytes, 0).unwrap();
+        disk.erase("events").unwrap();
+        file.read_at(&mut bytes, 0).unwrap();
+        assert!(bytes.iter().all(|byte| *byte == remaining_byte));
+        assert_eq!(disk.erase("events").map_err(|error| error.kind()), Err(ErrorKind::NotFound));
+        check_conformance(&disk);
+    }
+}
+
 /// Runs the conformance checks on an in-memory file system, which lacks direct I/O on some kernels.
 #[test]
 fn real_disk_conforms_without_direct_io() {

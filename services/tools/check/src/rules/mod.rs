@@ -59,6 +59,7 @@ pub fn evaluate_checks(facts: &ClusterDiagnostics, skip: &[Check]) -> Vec<Findin
         settings::check_settings,
         silent_loss::check_data_loss,
         silent_loss::check_kafka_topics,
+        silent_loss::check_free_blocks,
     ];
     let run_checks = |checks: &[fn(&ClusterDiagnostics) -> Vec<Finding>]| {
         checks.iter().flat_map(|check| check(facts)).collect::<Vec<_>>()

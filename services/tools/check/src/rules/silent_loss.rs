@@ -1,10 +1,10 @@
-//! Warns about released defaults with which events can be lost or skipped unnoticed, and names the safe settings. These
-//! are only warnings, so an upgrade does not change the exit code.
+//! Warns about released defaults with which events can be lost, skipped or left on a disk unnoticed, and names the safe
+//! settings. These are only warnings, so an upgrade does not change the exit code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_node::config::NodeConfig;
-use meridian_sdk::v1::{Stream, StreamSettings, stream_region};
+use meridian_sdk::v1::{Stream, StreamSettings, log_compaction_status, stream_region};
 use meridian_types::feature_level::FeatureLevel;
 use meridian_types::settings::{OnRegionsTimeout, Setting as _};
 
@@ -117,8 +117,38 @@ pub fn check_kafka_topics(facts: &ClusterDiagnostics) -> Vec<Finding> {
             "Set placement.continue_offsets = true on every node, and pass --continue-offsets to a manual restore",
             "docs/operate/restore.md#restore-manually",
         ),
+        warn(
+            "nodes recognise some Kafka consumers by address and client.id, so a new consumer that shares both with \
+             one at a gap can skip the events before it",
+            node_names(facts, |settings| {
+                settings.listen.kafka.is_some() && settings.kafka.gap_resets_per_connection.is_none()
+            }),
+            "Set kafka.gap_resets_per_connection = true. Set it to false if each consumer on a host has its own \
+             client.id",
+            "docs/reference/kafka-compatibility.md#missing-events",
+        ),
     ];
     findings.into_iter().flatten().collect()
+}
+
+/// Warns only if a stream uses one of the features that promise erasure.
+pub fn check_free_blocks(facts: &ClusterDiagnostics) -> Vec<Finding> {
+    let erased_streams = stream_names(facts, |stream, _| {
+        let compaction = stream.compaction.as_ref().map(|status| status.state());
+        compaction == Some(log_compaction_status::State::Active) || !stream.regions.is_empty()
+    });
+    let nodes = node_names(facts, |settings| {
+        !erased_streams.is_empty() && settings.storage.overwrite_deleted.is_none()
+    });
+    let fault =
+        "streams are compacted or restricted, but nodes leave the events that they erase in free disk blocks";
+    let finding = Finding::warning_about(Check::Data, fault, &nodes).map(|finding| {
+        finding.with_advice(
+            "Set storage.overwrite_deleted = true, or set it to false to accept the risk",
+            "docs/operate/retention.md#overwrite-deleted-events",
+        )
+    });
+    finding.into_iter().collect()
 }
 
 /// Returns a stream's tenant and name.

@@ -362,6 +362,11 @@ fn features_filter_trimmed_and_compacted_streams() {
 }
 
 #[test]
+fn features_leave_no_removed_value_in_free_blocks() {
+    next_seed_reaches("2150010", &["overwriting", "Compaction"], &["compaction: free blocks searched"]);
+}
+
+#[test]
 fn features_deliver_jobs_through_failovers_and_report_trimmed_ones() {
     next_seed_reaches(
         "1007233",

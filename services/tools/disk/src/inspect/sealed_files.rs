@@ -87,12 +87,14 @@ impl FinishedFilesReport {
             report.total_bytes += bytes;
             on_progress(bytes);
         }
-        // A file released during the scan may already have been reused, so ignore its damage.
         let existing_files = list_file_numbers()?;
-        report.damage.retain(|damage| existing_files.contains(&damage.file_number));
         // Read the list of released files last. A file is removed only after a newer file header lists it as released,
         // so the list then includes every file that was removed before the scan.
         let released_files = read_released_files(disk, &secret, &existing_files);
+        // A released file may have been reused or overwritten during the scan, so ignore its damage.
+        report.damage.retain(|damage| {
+            existing_files.contains(&damage.file_number) && !released_files.has_file(damage.file_number)
+        });
         let mut next_file_number = 1;
         for number in file_numbers {
             report.missing_files.extend(released_files.unreleased_files(next_file_number, number));

@@ -90,6 +90,18 @@ fn ignores_files_removed_during_scan() {
 }
 
 #[test]
+fn ignores_a_released_file_that_is_being_overwritten() {
+    let disk = formatted_disk(1);
+    let (mut volume, _) = write_volume(&mut Rng::seed_from_u64(1), &disk);
+    let last_round = volume.reader().scan(1).unwrap().unwrap().rounds.last().unwrap().header.round_number;
+    assert_eq!(volume.release_files(&[(1, last_round)], &[]).unwrap(), [1]);
+    disk.zero_range(&volume_file_name(1), 0, 4 * BLOCK_BYTES as u64);
+    let dir = tempfile::tempdir().unwrap();
+    copy_files_to_dir(&disk, dir.path());
+    assert_eq!(FinishedFilesReport::read(&open_read_only(dir.path()), &|_| {}).unwrap().damage, []);
+}
+
+#[test]
 fn reports_unreleased_file_as_missing() {
     let disk = formatted_disk(1);
     let (_volume, last_file) = write_volume(&mut Rng::seed_from_u64(1), &disk);

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use meridian_sdk::residency::is_stored_in;
 use meridian_sdk::{Client, LaneRange, SdkError, v1};
 use meridian_types::{Lane, Offset, RegionId, StreamId};
 
@@ -61,6 +62,7 @@ pub struct StreamProblem {
 pub enum UncomparedReason {
     Deleted,
     NoCommonEvents,
+    NotInRegion,
     PermissionDenied,
 }
 
@@ -69,6 +71,7 @@ impl UncomparedReason {
         let reason = match self {
             Self::Deleted => "the stream was deleted or recreated",
             Self::NoCommonEvents => "this region stores none of the backed-up events",
+            Self::NotInRegion => "this region does not store the stream; select one that does with --region",
             Self::PermissionDenied => "permission denied; use credentials that can view the stream",
         };
         format!("not compared with the cluster: {reason}")
@@ -179,6 +182,7 @@ pub async fn verify_backup(
 /// The cluster that a backup is compared with.
 struct LiveCluster {
     client: Client,
+    connected_region: String,
     /// The tenant client, current name and row of each stream that the credentials can see.
     streams_by_id: HashMap<StreamId, (Client, String, v1::Stream)>,
     regions: BTreeMap<RegionId, String>,
@@ -191,7 +195,8 @@ impl LiveCluster {
         location: &BackupLocation,
         idle_timeout: Duration,
     ) -> Result<Self, BackupError> {
-        let cluster = client.admin().topology().await?.cluster_uuid;
+        let v1::GetTopologyResponse { cluster_uuid: cluster, region: connected_region, .. } =
+            client.admin().topology().await?;
         if cluster != manifest.cluster_id {
             return Err(BackupError::InvalidInput(format!(
                 "cannot compare the backup with the cluster: {} contains backups of cluster {}, but you \
@@ -214,7 +219,12 @@ impl LiveCluster {
                 );
             }
         }
-        Ok(Self { client: client.clone(), streams_by_id, regions: manifest.regions.clone() })
+        Ok(Self {
+            client: client.clone(),
+            connected_region,
+            streams_by_id,
+            regions: manifest.regions.clone(),
+        })
     }
 
     /// Returns the hasher for the stream's batches, or the reason why the stream cannot be compared.
@@ -231,6 +241,9 @@ impl LiveCluster {
                 false => UncomparedReason::PermissionDenied,
             }));
         };
+        if !is_stored_in(&row.regions, &self.connected_region) {
+            return Ok(Err(UncomparedReason::NotInRegion));
+        }
         match Self::hasher_for_stored_ranges(client, name, row, entry, idle_timeout).await {
             Err(error) if error.is_not_found() => Ok(Err(UncomparedReason::Deleted)),
             hasher => hasher.map(Ok),

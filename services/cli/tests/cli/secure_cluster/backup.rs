@@ -294,13 +294,14 @@ fn verify_names_the_streams_that_it_does_not_compare() {
         "service-account create auditor",
         "grant create service:auditor viewer default/orders",
         "api-key create service:auditor --file auditor.key",
-        "stream create carts --partitions 1",
+        "stream create carts --partitions 1 --regions us",
         "stream create orders --partitions 1",
     ]);
     publish(&user, "orders", 0..5, &us);
-    run_all(&["backup create backups"]);
+    run_all(&["verify orders --wait 30s", "backup create backups"]);
     let assert_uncompared = |options: &str, reason: &str, streams: &[&str]| {
-        let output = user.run(&format!("backup verify backups --against-cluster --json {us}{options}"));
+        let output =
+            user.run(&format!("backup verify backups --against-cluster --json {cluster} --region {options}"));
         let stderr = String::from_utf8(output.stderr).unwrap();
         assert!(output.status.success(), "{options}: {stderr}");
         let report = parse_json(&String::from_utf8(output.stdout).unwrap());
@@ -311,12 +312,13 @@ fn verify_names_the_streams_that_it_does_not_compare() {
             assert_eq!(stderr.matches(&format!("{stream}: not compared")).count(), 1, "{stderr}");
         }
     };
-    assert_uncompared("", "", &[]);
-    assert_uncompared(" --api-key-file auditor.key", "permission_denied", &["default/carts"]);
+    assert_uncompared("us", "", &[]);
+    assert_uncompared("eu", "not_in_region", &["default/carts"]);
+    assert_uncompared("us --api-key-file auditor.key", "permission_denied", &["default/carts"]);
     run_all(&["stream trim orders --before now --yes"]);
-    assert_uncompared("", "no_common_events", &["default/orders"]);
+    assert_uncompared("us", "no_common_events", &["default/orders"]);
     run_all(&["stream delete carts --yes", "stream delete orders --yes", "stream create orders"]);
-    assert_uncompared("", "deleted", &["default/carts", "default/orders"]);
+    assert_uncompared("us", "deleted", &["default/carts", "default/orders"]);
     dev_cluster.stop();
 }
 

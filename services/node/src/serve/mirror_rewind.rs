@@ -80,7 +80,7 @@ pub(super) async fn wait_for_mirror_rewind(node: &Node, disk: &dyn Disk, reader:
         if let Err(error) = save_events(node, disk, &reader, shard, request, &mut file_lens) {
             tracing::error!(%shard, %error, "cannot save the diverged events of a mirror, so it keeps them; check the disk, and repeat the repair");
             for name in file_lens.keys() {
-                let _ = disk.remove(name);
+                let _ = disk.erase(name);
             }
             continue;
         }
@@ -189,7 +189,7 @@ async fn remove_files_once_mirrored(node: &Node, disk: &dyn Disk, reader: &LogRe
                 || (!file.is_withheld
                     && reader.chain_hash_at(file.shard, seq).is_ok_and(|found| found == Some(hash)));
             !is_obsolete
-                || disk.remove(&file.name()).is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
+                || disk.erase(&file.name()).is_err_and(|error| error.kind() != io::ErrorKind::NotFound)
         });
     }
 }

@@ -300,7 +300,7 @@ pub struct KafkaSection {
     /// requests one hour. An abandoned transaction blocks the consumers of its partitions until it times out.
     pub max_transaction_timeout: ConfigDuration,
     /// Whether the offset reset after a gap applies only to the connection that reached the gap. No consumer can then
-    /// skip events because of another one, but franz-go and kafkajs reread the partition once, and kafka-go stops at a gap.
+    /// skip events because of another one, but franz-go, kafkajs and kafka-go reread events or stop at a gap.
     /// If unset, clients other than Java and librdkafka are recognised by address and `client.id`, and `meridian check`
     /// warns.
     #[schemars(example = true)]

@@ -3,6 +3,7 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
@@ -58,8 +59,8 @@ pub(crate) struct PartitionReadState {
     /// Whether the requested offset has been checked against the end of the partition.
     is_fetch_offset_checked: bool,
     omits_empty_batches: bool,
-    /// The read crosses gaps that end at or before this offset, instead of reporting them.
-    passable_gaps_end: Option<Offset>,
+    /// The gaps that the read crosses, because the client already knows of them.
+    passable_gaps: Vec<Range<Offset>>,
     /// The broker from which the client should fetch instead.
     preferred_replica: Option<BrokerId>,
 }
@@ -120,7 +121,7 @@ impl PartitionReadState {
             has_unreadable_data,
             is_fetch_offset_checked,
             omits_empty_batches: false,
-            passable_gaps_end: None,
+            passable_gaps: Vec::new(),
             preferred_replica: None,
         }
     }
@@ -165,7 +166,8 @@ impl PartitionReadState {
         }
         (self.high_watermark, self.last_stable_offset) = (end_offset, stable_offset);
         if self.next_offset < start_offset {
-            if self.passable_gaps_end < Some(start_offset) {
+            if !self.passable_gaps.iter().any(|gap| gap.start <= self.next_offset && start_offset <= gap.end)
+            {
                 return Err(ResponseError::OffsetOutOfRange);
             }
             (self.next_offset, self.has_unreadable_data) = (start_offset, false);
@@ -273,12 +275,11 @@ impl FetchCollector {
         }
     }
 
-    /// Reads past each lane's gaps that end at or before the offset that `passable_end` returns.
-    pub fn allow_crossing_gaps(&mut self, passable_end: impl Fn(Lane) -> Option<Offset>) {
-        self.partitions
-            .iter_mut()
-            .flatten()
-            .for_each(|read| read.passable_gaps_end = passable_end(read.lane));
+    /// Reads past the gaps that `passable_gaps` returns for a lane and its fetch offset.
+    pub fn allow_crossing_gaps(&mut self, passable_gaps: impl Fn(Lane, Offset) -> Vec<Range<Offset>>) {
+        for read in self.partitions.iter_mut().flatten() {
+            read.passable_gaps = passable_gaps(read.lane, read.fetch_offset);
+        }
     }
 
     /// Redirects the partitions that `choose` selects. Only their offsets are read, because clients discard batches that
@@ -517,7 +518,7 @@ mod tests {
         with_offset_and_epoch(fake::build_batch(&["event"]), Offset(offset), LogEpoch(5))
     }
 
-    fn read_result(offsets: std::ops::Range<u64>, end: u64) -> Result<ReadResult, ApiError> {
+    fn read_result(offsets: Range<u64>, end: u64) -> Result<ReadResult, ApiError> {
         let batches = offsets.map(stored_batch).collect();
         Ok(ReadResult {
             batches,
@@ -627,10 +628,12 @@ mod tests {
     }
 
     #[test]
-    fn crosses_only_gaps_up_to_the_passable_end() {
-        for (passable_end, next_reads) in [(19, vec![]), (20, vec![(0, 20, true)])] {
+    fn crosses_a_gap_only_if_all_of_it_is_passable() {
+        for (gap, next_reads) in
+            [(10..19, vec![]), (11..20, vec![]), (25..27, vec![]), (10..20, vec![(0, 20, true)])]
+        {
             let mut collector = new_collector(&[10], 1 << 20, 1 << 20);
-            collector.allow_crossing_gaps(|_| Some(Offset(passable_end)));
+            collector.allow_crossing_gaps(|_, _| vec![Offset(gap.start)..Offset(gap.end)]);
             collector.next_reads();
             let result =
                 read_result(0..0, 30).map(|result| ReadResult { start_offset: Offset(20), ..result });

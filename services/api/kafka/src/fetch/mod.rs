@@ -83,7 +83,7 @@ async fn handle_fetch<C: Caller>(
     );
     notices.forget_passed_gaps(collector.fetch_offsets());
     notices.record_rewinds(collector.fetch_offsets());
-    collector.allow_crossing_gaps(|lane| notices.passable_gaps_end(lane));
+    collector.allow_crossing_gaps(|lane, fetch_offset| notices.passable_gaps(lane, fetch_offset));
     if options.read_committed {
         collector.enable_read_committed();
     }

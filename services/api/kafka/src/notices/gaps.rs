@@ -10,8 +10,9 @@
 //! `kafka.gap_resets_per_connection`, those lookups get the real start. The client then reads up to the gap again, and
 //! its fetches cross the gap without a second error.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -31,6 +32,9 @@ const REPEATED_GAP_NOTICE_TTL: Duration = Duration::from_secs(10 * 60);
 const MAX_GAP_NOTICES: usize = 16 * 1024;
 
 pub(super) type GapNoticeMap = HashMap<(ClientKey, Lane), GapNotice>;
+/// The gaps that a connection was told of, by lane and resume offset. Each has the offset of the failed fetch, and whether
+/// the client has since fetched an earlier one.
+pub(super) type KnownGaps = BTreeMap<(Lane, Offset), (Offset, bool)>;
 
 /// A fetch that got OFFSET_OUT_OF_RANGE because of a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,10 +46,7 @@ pub(crate) struct ReportedGap {
 }
 
 pub(super) struct GapNotice {
-    fetch_offset: Offset,
     resume_offset: Offset,
-    /// Whether the client has since fetched an offset before `fetch_offset`.
-    has_rewound: bool,
     sent_at: Instant,
     ttl: Duration,
     connection: Weak<ConnectionNotices>,
@@ -67,6 +68,13 @@ impl Notices {
     }
 
     pub fn record_gap(&self, ReportedGap { lane, fetch_offset, resume_offset }: ReportedGap) {
+        if let Some(known_gaps) = &self.connection.known_gaps {
+            let mut known_gaps = known_gaps.lock();
+            if known_gaps.len() >= MAX_GAP_NOTICES {
+                known_gaps.clear();
+            }
+            known_gaps.insert((lane, resume_offset), (fetch_offset, false));
+        }
         let (notices, client) = self.gap_notices();
         let mut gaps = notices.lock();
         if gaps.len() >= MAX_GAP_NOTICES {
@@ -77,17 +85,7 @@ impl Notices {
             .get(&key)
             .filter(|last| last.resume_offset == resume_offset && last.connection.ptr_eq(&connection))
             .map_or(GAP_NOTICE_TTL, |last| if last.is_valid() { last.ttl } else { REPEATED_GAP_NOTICE_TTL });
-        gaps.insert(
-            key,
-            GapNotice {
-                fetch_offset,
-                resume_offset,
-                has_rewound: false,
-                sent_at: Instant::now(),
-                ttl,
-                connection,
-            },
-        );
+        gaps.insert(key, GapNotice { resume_offset, sent_at: Instant::now(), ttl, connection });
     }
 
     /// If a gap in `lane` was recently reported to the client, returns the offset at which the client should
@@ -99,14 +97,16 @@ impl Notices {
         notice.is_valid().then_some(notice.resume_offset)
     }
 
-    /// Returns the offset up to which the client's fetches may cross gaps, because it has been reset to before the last
-    /// gap that it was told of.
-    pub fn passable_gaps_end(&self, lane: Lane) -> Option<Offset> {
-        let gaps =
-            self.connection.gap_notices.as_ref().filter(|_| self.connection.may_miss_gap_notices)?.lock();
-        gaps.get(&(ClientKey::default(), lane))
-            .filter(|notice| notice.has_rewound)
-            .map(|notice| notice.resume_offset)
+    /// Records a fetch, and returns the gaps that it may cross: those that the client was told of, and then went back before.
+    pub fn passable_gaps(&self, lane: Lane, fetch_offset: Offset) -> Vec<Range<Offset>> {
+        let Some(known_gaps) = &self.connection.known_gaps else { return Vec::new() };
+        let mut known_gaps = known_gaps.lock();
+        let later_gaps = known_gaps.range_mut((lane, fetch_offset)..=(lane, Offset(u64::MAX)));
+        let passable_gaps = later_gaps.filter_map(|((_, end), (start, has_rewound))| {
+            *has_rewound |= fetch_offset < *start;
+            has_rewound.then_some(*start..*end)
+        });
+        passable_gaps.collect()
     }
 
     /// Removes the notices of the gaps that the client's fetch offsets have passed. A later offset on another connection
@@ -118,9 +118,8 @@ impl Notices {
             return;
         }
         for (lane, offset) in fetch_offsets {
-            if let Entry::Occupied(mut entry) = gaps.entry((client.clone(), lane)) {
-                let notice = entry.get_mut();
-                notice.has_rewound |= offset < notice.fetch_offset;
+            if let Entry::Occupied(entry) = gaps.entry((client.clone(), lane)) {
+                let notice = entry.get();
                 let is_notified_connection = notice.connection.as_ptr() == Arc::as_ptr(&self.connection);
                 if offset == notice.resume_offset || (offset > notice.resume_offset && is_notified_connection)
                 {
@@ -143,20 +142,24 @@ mod tests {
 
     #[test]
     fn only_a_client_that_missed_its_notice_crosses_the_gap_after_a_reset() {
-        for (library, per_connection, expected_end) in [
-            (ClientLibrary::Other, true, Some(Offset(7))),
-            (ClientLibrary::Other, false, None),
-            (ClientLibrary::Java, true, None),
+        for (library, per_connection, passable) in [
+            (ClientLibrary::Other, true, vec![Offset(5)..Offset(7)]),
+            (ClientLibrary::Other, false, vec![]),
+            (ClientLibrary::Java, true, vec![]),
         ] {
             let node = Notices::default();
             let [consumer, other] = [(); 2].map(|()| node.for_connection(library, per_connection));
             consumer.record_gap(gap_ending_at(7));
-            let passable_ends = [5, 0, 5, 7].map(|fetch_offset| {
-                consumer.forget_passed_gaps([(LANE, Offset(fetch_offset))].into_iter());
-                assert_eq!(other.passable_gaps_end(LANE), None);
-                consumer.passable_gaps_end(LANE)
-            });
-            assert_eq!(passable_ends, [None, expected_end, expected_end, None], "{library:?}");
+            assert_eq!(
+                consumer.passable_gaps(LANE, Offset(5)),
+                [],
+                "a consumer without a reset policy stays"
+            );
+            assert_eq!(other.passable_gaps(LANE, Offset(0)), []);
+            assert_eq!(consumer.passable_gaps(LANE, Offset(0)), passable, "{library:?}");
+            consumer.record_gap(ReportedGap { fetch_offset: Offset(8), ..gap_ending_at(9) });
+            let gap_count = consumer.passable_gaps(LANE, Offset(0)).len();
+            assert_eq!(gap_count, 2 * passable.len(), "a later gap does not replace an earlier one");
         }
     }
 

@@ -11,8 +11,8 @@ use kafka_protocol::protocol::StrBytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::gaps::GapNoticeMap;
 pub(crate) use self::gaps::ReportedGap;
+use self::gaps::{GapNoticeMap, KnownGaps};
 use self::transactions::{SentNoticesByLane, StalledTransactionNotices};
 use crate::client_library::ClientLibrary;
 
@@ -33,8 +33,8 @@ struct NodeNoticeStore {
 struct ConnectionNotices {
     /// `None` if the client may look up offsets on another connection, so that the node must hold its gap notices.
     gap_notices: Option<Mutex<GapNoticeMap>>,
-    /// Whether the connection holds its gap notices although the client may look up offsets on another one.
-    may_miss_gap_notices: bool,
+    /// Set if the connection holds its gap notices although the client may look up offsets on another one.
+    known_gaps: Option<Mutex<KnownGaps>>,
     transaction_notices: Mutex<SentNoticesByLane>,
     opened_at: Option<Instant>,
 }
@@ -53,7 +53,7 @@ impl Notices {
     pub fn for_connection(&self, library: ClientLibrary, gap_resets_per_connection: bool) -> Self {
         let connection = ConnectionNotices {
             gap_notices: (gap_resets_per_connection || library.uses_one_connection()).then(Mutex::default),
-            may_miss_gap_notices: gap_resets_per_connection && !library.uses_one_connection(),
+            known_gaps: (gap_resets_per_connection && !library.uses_one_connection()).then(Mutex::default),
             transaction_notices: Mutex::default(),
             opened_at: Some(Instant::now()),
         };

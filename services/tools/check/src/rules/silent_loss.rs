@@ -123,8 +123,8 @@ pub fn check_kafka_topics(facts: &ClusterDiagnostics) -> Vec<Finding> {
             node_names(facts, |settings| {
                 settings.listen.kafka.is_some() && settings.kafka.gap_resets_per_connection.is_none()
             }),
-            "Set kafka.gap_resets_per_connection = true. Set it to false if each consumer on a host has its own \
-             client.id",
+            "Give each consumer on a host its own client.id, and set kafka.gap_resets_per_connection = false. Otherwise \
+             set it to true, with which some clients reread events or stop at a gap",
             "docs/reference/kafka-compatibility.md#missing-events",
         ),
     ];

@@ -71,7 +71,7 @@ MEASURED = {
     "sim:placement": Budget(cpu=300, elapsed=200),
     "sim:conversions": Budget(cpu=300, elapsed=200),
     "sim:moves": Budget(cpu=520, elapsed=340),
-    "sim:features": Budget(cpu=690, elapsed=420),
+    "sim:features": Budget(cpu=780, elapsed=470),
     "sim:coverage": Budget(cpu=360, elapsed=210),
     "model:ordered-1": Budget(cpu=145, elapsed=125),
     "model:regional-1": Budget(cpu=145, elapsed=115),
@@ -103,6 +103,8 @@ MEASURED = {
     "released:0.1.0:rust": Budget(cpu=110, elapsed=130),
     "released:0.1.0:rust-source": Budget(cpu=120, elapsed=155),
     "released:0.2.0:examples": Budget(cpu=90, elapsed=90),
+    "released:0.2.0:rust": Budget(cpu=110, elapsed=200),
+    "released:0.2.0:rust-source": Budget(cpu=130, elapsed=200),
     "released:0.2.0:go": Budget(cpu=35, elapsed=70),
     "released:0.2.0:kafka-node": Budget(cpu=60, elapsed=60),
     "released:0.2.0:terraform-configurations": Budget(cpu=200, elapsed=255),
@@ -184,8 +186,6 @@ ESTIMATED = {
     "benches": Budget(cpu=1400, elapsed=900),
     "cloud:aws": Budget(cpu=8400, elapsed=5400),
     "release": Budget(cpu=6300, elapsed=4200),
-    "released:0.2.0:rust": Budget(cpu=350, elapsed=300),
-    "released:0.2.0:rust-source": Budget(cpu=250, elapsed=240),
 }
 BUDGETS = MEASURED | ESTIMATED
 

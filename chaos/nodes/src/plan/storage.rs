@@ -174,7 +174,8 @@ mod tests {
     #[test]
     fn each_storage_option_is_selectable() {
         for (_, text) in StorageOptions::default().labels() {
-            let mut seeds = (0..5000).chain((FIRST_MOVING_SEED..).take(20_000));
+            let mut seeds =
+                (0..5000).chain([FIRST_OVERWRITING_SEED]).chain((FIRST_MOVING_SEED..).take(20_000));
             assert!(seeds.any(|seed| Plan::from_seed(seed).mentions(text)), "{text}");
         }
     }

@@ -134,12 +134,11 @@ impl Node {
         };
         let scrub = if plan.storage.scrubs { ", scrub_every = '2s'" } else { "" };
         let overwrite = if plan.storage.overwrites_deleted { ", overwrite_deleted = true" } else { "" };
-        let cleanup =
-            if plan.runs(Workload::Compaction) || plan.tiering.is_some() || plan.deletion().is_some() {
-                ", retention_check_every = '1s', dropped_leaves_within = '10s'"
-            } else {
-                ""
-            };
+        let cleanup = if plan.erases_quickly() {
+            ", retention_check_every = '1s', dropped_leaves_within = '10s'"
+        } else {
+            ""
+        };
         let zone = self.zone_setting();
         let has_short_grace = plan.zones.as_ref().is_some_and(|zones| zones.has_short_grace);
         let grace = if has_short_grace { "placement.grace = '15s'\n" } else { "" };

@@ -111,6 +111,8 @@ pub enum Invariant {
     RestrictionsHold,
     /// Every region of a restricted stream can read its workers' error texts.
     ErrorTextsStayReadable,
+    /// The error texts of a deleted queue or stream leave every node's files.
+    DeletedGroupStateIsErased,
     /// If a region reports that it survives a zone, every partition and the catalog accept writes without that zone.
     ZoneLossIsSurvived,
     /// A healthy region with three zones comes to survive the loss of one without an operator.

@@ -4,7 +4,7 @@
 use meridian_storage::compaction::{CompactionError, CompactionStep, FileCompactionPlan};
 use meridian_storage::index::{CompactionResult, Index};
 use meridian_storage::{FrameLocation, Volume, VolumeEntry};
-use meridian_types::ShardId;
+use meridian_types::{Seq, ShardId};
 
 /// Maximum bytes rewritten in one compaction step.
 const MAX_COMPACTION_STEP_BYTES: usize = 6_000;
@@ -45,9 +45,14 @@ impl SimCompactor {
             }
             let Some(file) = self.files_to_compact.pop() else { return Ok(None) };
             if let Ok(Some(scanned_file)) = reader.scan(file) {
-                self.current_compaction =
-                    FileCompactionPlan::plan(&scanned_file, &volume.log_ends(), index, &reader)?
-                        .map(|compaction| (file, compaction));
+                self.current_compaction = FileCompactionPlan::plan(
+                    &scanned_file,
+                    &volume.log_ends(),
+                    &|_| Seq(u64::MAX),
+                    index,
+                    &reader,
+                )?
+                .map(|compaction| (file, compaction));
             }
         }
     }

@@ -10,6 +10,7 @@ use super::{Action, Plan, Workload, pick};
 /// Gives the options their own generator, so that they do not change the rest of a seed's plan.
 const SEED_SALT: u64 = 0x6469_736b_7300_0000;
 const FIRST_OVERWRITING_SEED: u64 = 2_150_000;
+const FIRST_PURGING_SEED: u64 = 2_152_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -71,6 +72,16 @@ fn can_diverge(plan: &Plan) -> bool {
         && plan.nodes_per_region == 1
         && plan.min_regions == 1
         && !plan.automatic_failover
+}
+
+impl Plan {
+    /// Whether the nodes erase deleted data, and purge replaced group state, within seconds.
+    pub fn erases_quickly(&self) -> bool {
+        self.runs(Workload::Compaction)
+            || self.tiering.is_some()
+            || self.deletion().is_some()
+            || (self.seed >= FIRST_PURGING_SEED && self.seed % 4 != 3)
+    }
 }
 
 impl StorageOptions {

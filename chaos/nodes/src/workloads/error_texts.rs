@@ -1,5 +1,5 @@
 //! A worker in the first region fails jobs of a stream that excludes the last region. Its error texts must be readable
-//! in the stream's regions, and on no other disk.
+//! in the stream's regions, and on no other disk. Those of a deleted queue or stream must leave all disks.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -9,16 +9,19 @@ use meridian_sdk::types::{Lane, Offset};
 use meridian_sdk::v1::queue_service_client::QueueServiceClient;
 use meridian_sdk::v1::settlement::Outcome;
 use meridian_sdk::{Admin, ApiError, Event, PublisherOptions, v1};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::group::deployment::CALL_TIMEOUT;
 use super::writer::Position;
 use crate::context::Context;
+use crate::plan::{Action, Workload};
 use crate::violation::{Invariant, Violation};
 
 /// Outlasts any run, so that a failed job keeps its error text.
 const JOB_RETRY_DELAY_MS: u64 = 15 * 60_000;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Allows for a purge, a compaction of the volume, and restarts by other workloads.
+const ERASURE_BOUND: Duration = Duration::from_secs(180);
 
 struct Queue<'a> {
     context: &'a Context,
@@ -63,6 +66,13 @@ pub async fn run(context: &Context) -> Result<Vec<Violation>, Violation> {
     }
     eventually(context, Invariant::RestrictionsHold, || restricted.verify_nothing_readable(excluded)).await?;
     context.count("error texts: absent from the excluded region");
+    // Nodes that have left keep their files, and damage can postpone the erasure.
+    let plan = &context.cluster.plan;
+    if plan.erases_quickly()
+        && !(plan.has(Action::LoseRegion) || plan.has(Action::Corrupt) || plan.runs(Workload::Regions))
+    {
+        Box::pin(public.delete_and_await_erasure()).await?;
+    }
     Ok(Vec::new())
 }
 
@@ -186,6 +196,27 @@ impl<'a> Queue<'a> {
             return Ok(());
         }
         Err(format!("no disk of {region} has an error text of {}", self.stream).into())
+    }
+
+    async fn delete_and_await_erasure(&self) -> Result<(), Violation> {
+        let (context, Self { stream, name, .. }) = (self.context, self);
+        let (args, counter) = if rand::random() {
+            (format!("queue delete {stream} {name} --yes"), "error texts: erased with their queue")
+        } else {
+            (format!("stream delete {stream} --yes"), "error texts: erased with their stream")
+        };
+        context.command(context.regions()[0], &args).await?;
+        let deadline = Instant::now() + ERASURE_BOUND;
+        let nodes = || context.cluster.nodes.iter().filter(|node| node.holds.get() == 0);
+        while let Some(path) = nodes().find_map(|node| node.find_on_disk(&self.marker)) {
+            if Instant::now() > deadline {
+                let detail = format!("{} has an error text {ERASURE_BOUND:?} after `{args}`", path.display());
+                return Err(Invariant::DeletedGroupStateIsErased.violated(detail));
+            }
+            sleep(10 * RETRY_DELAY).await;
+        }
+        context.count(counter);
+        Ok(())
     }
 
     /// Asks a node of an excluded region, as `meridian verify` does.

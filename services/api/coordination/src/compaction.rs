@@ -13,9 +13,9 @@ use super::content_key::stream_of_key_row;
 use super::domain_terms::stored_domain_term;
 use super::stored::{GroupId, ROW_KIND_GROUP, decode_group};
 
-/// Compaction runs only if at least this many rows are obsolete, because it rewrites all retained rows.
+/// Compaction rewrites all retained rows, so it runs to save space only if at least this many rows are obsolete.
 const MIN_OBSOLETE_ROWS_TO_COMPACT: usize = 1000;
-/// Compaction runs only if at least `1 / MAX_TOTAL_TO_OBSOLETE_ROW_RATIO` of the stored state rows are obsolete.
+/// It also needs at least `1 / MAX_TOTAL_TO_OBSOLETE_ROW_RATIO` of the stored state rows to be obsolete.
 const MAX_TOTAL_TO_OBSOLETE_ROW_RATIO: usize = 3;
 
 /// The live groups, tombstones and row counts found by a scan of all rows.
@@ -23,6 +23,10 @@ const MAX_TOTAL_TO_OBSOLETE_ROW_RATIO: usize = 3;
 pub struct CompactionPlan {
     live_groups: BTreeSet<GroupId>,
     deleted_groups: BTreeSet<GroupId>,
+    /// The deleted streams whose groups' settings a new stream of the same name would inherit.
+    inheritable_streams: BTreeSet<StreamId>,
+    /// Whether rows of a deleted group, or of a deleted stream's group, remain to be erased.
+    has_rows_to_erase: bool,
     /// The deleted streams that have seals or partition barriers.
     deleted_streams: BTreeSet<StreamId>,
     streams_with_keys: BTreeSet<StreamId>,
@@ -36,11 +40,17 @@ pub struct CompactionPlan {
 }
 
 impl CompactionPlan {
+    /// Returns an empty plan that retains the main rows of the groups of `inheritable_streams`.
+    pub fn new(inheritable_streams: BTreeSet<StreamId>) -> Self {
+        Self { inheritable_streams, ..Self::default() }
+    }
+
     /// Adds the next scanned row to the plan. Rows must come in key order.
     pub fn add_row(&mut self, row: &StateRow, is_stream_deleted: impl Fn(StreamId) -> bool) {
         self.total_rows += 1;
         // A group's main row sorts before its other rows.
-        if let Some((ROW_KIND_GROUP, id)) = GroupId::parse_row_key(&row.key)
+        let group = GroupId::parse_row_key(&row.key);
+        if let Some((ROW_KIND_GROUP, id)) = group.clone()
             && !is_stream_deleted(id.stream)
         {
             // A failover domain's tombstone is retained like a live group, because the group can still arrive from an old home.
@@ -55,7 +65,10 @@ impl CompactionPlan {
             self.deleted_streams.insert(stream);
         }
         self.streams_with_keys.extend(stream_of_key_row(&row.key));
-        self.retained_rows += usize::from(self.retains(row));
+        let is_retained = self.retains(row);
+        self.retained_rows += usize::from(is_retained);
+        self.has_rows_to_erase |=
+            !is_retained && group.is_some_and(|(_, id)| !self.live_groups.contains(&id));
         if let Some((stream, revision)) = parse_key_of_kind(row, BarrierRowKind::CopyFence)
             && self.retains(row)
         {
@@ -80,23 +93,27 @@ impl CompactionPlan {
         self.streams_with_dropped_keys.insert(stream);
     }
 
-    /// Returns the groups that have a tombstone.
+    /// Returns the groups that have a tombstone, or none if dropping all tombstones would save too little.
     pub fn deleted_groups(&self) -> Vec<GroupId> {
-        self.deleted_groups.iter().cloned().collect()
+        let is_worthwhile = self.saves_enough_with(self.deleted_groups.len());
+        self.deleted_groups.iter().filter(|_| is_worthwhile).cloned().collect()
     }
 
-    /// Lets compaction remove a deleted group's tombstone. Call this only when no other region's log still stores the
-    /// group.
-    pub fn drop_tombstone(&mut self, id: &GroupId) {
-        self.retained_rows -= usize::from(self.deleted_groups.remove(id));
-    }
-
-    /// Whether enough state rows are obsolete to justify rewriting all the live ones.
-    pub fn should_compact(&self) -> bool {
-        if !self.streams_with_dropped_keys.is_empty() {
-            return true;
+    /// Lets compaction remove the tombstones of groups that no other region's log still stores. A tombstone keeps a
+    /// group's term, so they are removed only to save space.
+    pub fn drop_tombstones(&mut self, ids: &[GroupId]) {
+        if self.saves_enough_with(ids.len()) {
+            self.retained_rows -= ids.iter().filter(|id| self.deleted_groups.remove(id)).count();
         }
-        let obsolete_rows = self.total_rows - self.retained_rows;
+    }
+
+    /// Whether rows of a deleted group or stream must be erased, or enough rows are obsolete to justify rewriting the live ones.
+    pub fn should_compact(&self) -> bool {
+        self.has_rows_to_erase || !self.streams_with_dropped_keys.is_empty() || self.saves_enough_with(0)
+    }
+
+    fn saves_enough_with(&self, dropped_tombstones: usize) -> bool {
+        let obsolete_rows = self.total_rows - self.retained_rows + dropped_tombstones;
         obsolete_rows >= MIN_OBSOLETE_ROWS_TO_COMPACT
             && obsolete_rows * MAX_TOTAL_TO_OBSOLETE_ROW_RATIO >= self.total_rows
     }
@@ -131,7 +148,9 @@ impl CompactionPlan {
         match GroupId::parse_row_key(&row.key) {
             Some((kind, id)) => {
                 self.live_groups.contains(&id)
-                    || (kind == ROW_KIND_GROUP && self.deleted_groups.contains(&id))
+                    || (kind == ROW_KIND_GROUP
+                        && (self.deleted_groups.contains(&id)
+                            || self.inheritable_streams.contains(&id.stream)))
             }
             None => {
                 parse_barrier_key(&row.key).is_none_or(|(stream, _)| !self.deleted_streams.contains(&stream))
@@ -163,6 +182,12 @@ mod tests {
         let mut group = Group::new(1, false, Timestamp(1), Cursor::start(id.stream));
         group.committed_positions.insert(Partition(0), PartitionPositions::default());
         vec![group.encode_row(id), group.positions_row(id, Partition(0)).unwrap()]
+    }
+
+    /// Returns deleted rows of Kafka groups' membership.
+    fn empty_rows(count: u32) -> impl Iterator<Item = StateRow> {
+        let key = |number: u32| [[6].as_slice(), &number.to_be_bytes()].concat();
+        (0..count).map(move |number| StateRow { key: key(number).into(), value: Default::default() })
     }
 
     fn build_plan(rows: &mut [StateRow]) -> CompactionPlan {
@@ -210,8 +235,14 @@ mod tests {
         .concat();
         let mut rows = [&retained[..], &obsolete_rows].concat();
         let mut plan = build_plan(&mut rows);
+        plan.drop_tombstones(std::slice::from_ref(&purged));
+        assert!(plan.deleted_groups().is_empty() && plan.retains(&group_tombstone_row(&purged, 1, true)));
+
+        let obsolete_rows = [obsolete_rows, empty_rows(1000).collect()].concat();
+        let mut rows = [&retained[..], &obsolete_rows].concat();
+        let mut plan = build_plan(&mut rows);
         assert_eq!(plan.deleted_groups(), [tombstoned, purged.clone()]);
-        plan.drop_tombstone(&purged);
+        plan.drop_tombstones(&[purged]);
         rows.retain(|row| plan.retains(row));
         retained.sort();
         assert_eq!(rows, retained);
@@ -256,22 +287,44 @@ mod tests {
     fn retains_tombstone_of_failover_domain() {
         let mut rows = [group_tombstone_row(&id("a", StreamId(1)), first_group_term(9), true)];
         let plan = build_plan(&mut rows);
-        assert!(plan.deleted_groups().is_empty() && plan.retains(&rows[0]));
+        assert!(plan.deleted_groups.is_empty() && plan.retains(&rows[0]));
     }
 
     #[test]
-    fn compacts_only_with_enough_obsolete_rows() {
-        let should_compact = |live_count: usize, orphaned_count: usize| {
-            let live_group_ids = (0..live_count).map(|index| id(&format!("there-{index}"), StreamId(1)));
-            let orphaned_group_ids =
-                (0..orphaned_count).map(|index| id(&format!("gone-{index}"), DELETED_STREAM));
+    fn one_group_of_a_deleted_stream_causes_a_compaction() {
+        let should_compact = |stream| build_plan(&mut group_rows(&id("a", stream))).should_compact();
+        assert!(should_compact(DELETED_STREAM) && !should_compact(StreamId(1)));
+    }
+
+    #[test]
+    fn recently_deleted_stream_keeps_only_the_settings_of_its_groups() {
+        let rows = group_rows(&id("a", DELETED_STREAM));
+        let mut plan = CompactionPlan::new([DELETED_STREAM].into());
+        plan.add_row(&rows[0], |_| true);
+        assert!(plan.retains(&rows[0]) && !plan.should_compact());
+        plan.add_row(&rows[1], |_| true);
+        assert!(!plan.retains(&rows[1]) && plan.should_compact());
+    }
+
+    #[test]
+    fn progress_of_a_deleted_group_causes_one_compaction() {
+        let id = id("a", StreamId(1));
+        let positions = StateRow { key: group_rows(&id).remove(1).key, value: Default::default() };
+        let mut rows = [group_tombstone_row(&id, 1, true), positions];
+        assert!(build_plan(&mut rows).should_compact() && !build_plan(&mut rows[..1]).should_compact());
+    }
+
+    #[test]
+    fn compacts_to_save_space_only_with_enough_obsolete_rows() {
+        let should_compact = |live_count: usize, obsolete_count: u32| {
+            let rows_of = |index: usize| group_rows(&id(&format!("group-{index}"), StreamId(1)));
             let mut rows: Vec<StateRow> =
-                live_group_ids.chain(orphaned_group_ids).flat_map(|id| group_rows(&id)).collect();
+                (0..live_count).flat_map(rows_of).chain(empty_rows(obsolete_count)).collect();
             build_plan(&mut rows).should_compact()
         };
-        assert!(!should_compact(0, 499));
-        assert!(should_compact(0, 500));
-        assert!(should_compact(1000, 500));
-        assert!(!should_compact(1001, 500));
+        assert!(!should_compact(0, 999));
+        assert!(should_compact(0, 1000));
+        assert!(should_compact(1000, 1000));
+        assert!(!should_compact(1001, 1000));
     }
 }

@@ -1,71 +1,105 @@
-//! Compacts the stored state of groups. Once many rows of deleted groups have accumulated in a log, the live rows are
-//! rewritten and all older rows are discarded.
+//! Compacts the stored state of groups. The live rows of a log are rewritten and all older rows are discarded, which
+//! frees space and erases deleted content.
 
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use meridian_coordination::compaction::CompactionPlan;
 use meridian_coordination::tenant_move::row_owner;
+use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
 use meridian_types::{ShardId, TenantId};
 use meridian_wire::ApiError;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, sleep};
 
 use super::errors::{commit_error_to_api, not_leader_error};
 use super::lookup::wait_until_commits_applied;
 use crate::content_keys::drop_unused_keys;
 use crate::manager::GroupManager;
-use meridian_reads::state_rows::StateRowQuery;
 
-/// Interval at which the shards that this node leads are checked for group rows to compact.
-const COMPACTION_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
+/// Bounds of the interval at which a node looks for rows to compact.
+const SCAN_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(3600));
+/// Shorter than the longest interval, so that frequent restarts do not prevent all scans.
+const FIRST_SCAN_DELAY: Duration = Duration::from_secs(600);
+/// Limits the work of short intervals: a node rests for this multiple of a scan's duration, up to the longest interval.
+const REST_TO_SCAN_DURATION_RATIO: u32 = 10;
 /// Rows that are read and rewritten per step. Other writers to the shard wait for at most one step.
 const ROWS_PER_COMPACTION_STEP: usize = 500;
 /// Maximum number of deleted groups that are looked up concurrently in the logs of other regions and incarnations.
 const MAX_CONCURRENT_GROUP_LOOKUPS: usize = 16;
 
-/// Periodically compacts the group state of the shards that this node leads. Never returns.
-pub async fn run_group_compaction(manager: GroupManager) {
-    let mut ticker = tokio::time::interval(COMPACTION_SCAN_INTERVAL);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+/// Periodically compacts the group state of the shards that this node leads, so that deleted and replaced rows are
+/// purged within `purge_within`. Removes the purged rows of all shards from this node's index files. Never returns.
+pub async fn run_group_compaction(manager: GroupManager, purge_within: Duration) {
+    let (min_interval, max_interval) = SCAN_INTERVAL_BOUNDS;
+    let interval = (purge_within / 4).clamp(min_interval, max_interval);
+    let mut delay = interval.min(FIRST_SCAN_DELAY);
     loop {
-        ticker.tick().await;
-        let local_origin = manager.shard_host().local_origin();
+        sleep(delay).await;
+        let (local_origin, reader) = (manager.shard_host().local_origin(), manager.shard_host().reader());
+        let mut scan_duration = Duration::ZERO;
         for shard in manager.shard_host().all_shards() {
             if shard.id.origin != local_origin || shard.progress().leader_epoch.is_none() {
                 continue;
             }
-            if let Err(error) = Box::pin(compact_group_rows(&manager, shard.id, None)).await {
-                tracing::debug!(shard = %shard.id, %error, "failed to remove the stored state of deleted groups; will retry");
+            let (start, age) = (Instant::now(), age_of_replaced_rows(&manager, shard.id).await);
+            let is_old = age.is_some_and(|age| age >= purge_within / 2);
+            match Box::pin(compact_if_due(&manager, shard.id, is_old)).await {
+                // A failure mostly waits, and must not delay the next attempt.
+                Ok(()) => scan_duration += start.elapsed(),
+                Err(error) if age.is_some_and(|age| age >= purge_within.max(max_interval)) => {
+                    tracing::warn!(shard = %shard.id, %error, "the erasure of deleted group state is overdue; will retry");
+                }
+                Err(error) => {
+                    tracing::debug!(shard = %shard.id, %error, "failed to remove deleted group state; will retry");
+                }
             }
         }
+        if let Err(error) = run_blocking(move || reader.compact_purged_state_rows()).await {
+            tracing::warn!(%error, "failed to remove deleted group state from the index's files; will retry");
+        }
+        delay = (scan_duration * REST_TO_SCAN_DURATION_RATIO).clamp(interval, max_interval);
     }
 }
 
-/// Compacts a shard's rows if that is worthwhile, or if the rows of `moved_tenant` must be removed.
-pub(crate) async fn compact_group_rows(
+/// Returns for how long a shard's log has held replaced rows, if it has any and the index is readable.
+async fn age_of_replaced_rows(manager: &GroupManager, shard: ShardId) -> Option<Duration> {
+    let reader = manager.shard_host().reader();
+    let since = run_blocking(move || reader.state_rows_superseded_since(shard)).await.ok()??;
+    // The log's time is in the future if a clock was ahead, which must not postpone the purge.
+    Some(Duration::from_millis(manager.reads().clock().now().0.abs_diff(since.0)))
+}
+
+async fn compact_if_due(manager: &GroupManager, shard: ShardId, has_old_rows: bool) -> Result<(), ApiError> {
+    // This plan is made without the lock, for which a stream's move would wait.
+    let is_due = has_old_rows || plan_compaction(manager, shard).await?.should_compact();
+    if is_due { rewrite_group_rows(manager, shard).await } else { Ok(()) }
+}
+
+/// Removes the rows of a tenant that has moved to other shards.
+pub(crate) async fn remove_tenant_rows(
     manager: &GroupManager,
     shard: ShardId,
-    moved_tenant: Option<TenantId>,
+    tenant: TenantId,
 ) -> Result<(), ApiError> {
-    compact(manager, shard, moved_tenant, moved_tenant.is_some()).await
+    compact(manager, shard, Some(tenant)).await
 }
 
 /// Compacts a shard's rows, however few are obsolete.
 pub(crate) async fn rewrite_group_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
-    compact(manager, shard, None, true).await
+    compact(manager, shard, None).await
 }
 
 async fn compact(
     manager: &GroupManager,
     shard: ShardId,
     moved_tenant: Option<TenantId>,
-    is_forced: bool,
 ) -> Result<(), ApiError> {
     // An incomplete copy has rows that look obsolete, and is purged by the next attempt.
     if manager.catalog().state().has_staged_rows(shard.no) {
-        return if is_forced { Err(not_leader_error()) } else { Ok(()) };
+        return Err(not_leader_error());
     }
     let _guard = manager.row_compaction_lock().write().await;
     let has_moved =
@@ -73,22 +107,17 @@ async fn compact(
     let LeaderLocation::Local(leader) = manager.region().leader_location(shard) else {
         return Err(not_leader_error());
     };
+    // All steps use the coordinator of one epoch. Otherwise the marker could replace that of a leader in between, which has
+    // a higher cutoff.
+    let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
+    let writer = &coordinator.row_writer;
     wait_until_commits_applied(&leader).await?;
     // Rows written after this point survive the compaction.
     let cutoff_seq = leader.progress().applied_seq;
     // An adoption can span several frames. The plan must see its main row, or it would discard the earlier rows.
-    let running = manager.coordinators().all().into_iter().find(|other| other.shard_leader.id == shard);
-    if let Some(coordinator) = running {
-        let writer = &coordinator.row_writer;
-        writer.wait_committed(writer.last_queued_ticket()).await.map_err(commit_error_to_api)?;
-        wait_until_commits_applied(&leader).await?;
-    }
+    writer.wait_committed(writer.last_queued_ticket()).await.map_err(commit_error_to_api)?;
+    wait_until_commits_applied(&leader).await?;
     let compaction_plan = plan_compaction(manager, shard).await?;
-    if !is_forced && !compaction_plan.should_compact() {
-        return Ok(());
-    }
-    let coordinator = manager.coordinators().for_shard(&leader).ok_or_else(not_leader_error)?;
-    let writer = &coordinator.row_writer;
     let mut after_key = None;
     loop {
         let rewrite = writer.begin_rewrite();
@@ -108,13 +137,14 @@ async fn compact(
     }
     let write_ticket = writer.enqueue(vec![StateRow::purge_marker(cutoff_seq)]);
     writer.wait_committed(write_ticket).await.map_err(commit_error_to_api)?;
-    tracing::info!(%shard, "removed the stored state of deleted groups from the log");
+    tracing::info!(%shard, "removed deleted group state from the log");
     Ok(())
 }
 
 async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<CompactionPlan, ApiError> {
-    let (state, mut compaction_plan, mut after) =
-        (manager.catalog().state(), CompactionPlan::default(), None);
+    let (state, mut after) = (manager.catalog().state(), None);
+    let mut compaction_plan =
+        CompactionPlan::new(state.recently_deleted_streams().map(|row| row.id).collect());
     loop {
         let rows = read_row_page(manager, shard, after).await?;
         for row in &rows {
@@ -133,7 +163,7 @@ async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<Compa
     });
     let removable_groups: Vec<_> =
         lookups.buffer_unordered(MAX_CONCURRENT_GROUP_LOOKUPS).try_collect().await?;
-    removable_groups.iter().flatten().for_each(|id| compaction_plan.drop_tombstone(id));
+    compaction_plan.drop_tombstones(&Vec::from_iter(removable_groups.into_iter().flatten()));
     drop_unused_keys(manager, shard, &mut compaction_plan).await?;
     Ok(compaction_plan)
 }

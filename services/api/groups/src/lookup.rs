@@ -248,7 +248,8 @@ impl GroupManager {
     /// Returns whether the log of another region or incarnation still has the group, in which case the group's
     /// tombstone must be retained. An unreachable log is assumed to have the group.
     pub(super) async fn exists_in_other_origins(&self, id: &GroupId) -> Result<bool, ApiError> {
-        let (other_records, unreachable_shard) = self.find_in_other_origins(id).await?;
+        // A global group's tombstone also hides the regional groups that it has replaced.
+        let (other_records, unreachable_shard) = self.same_name_records_in_other_origins(id).await?;
         Ok(unreachable_shard.is_some() || other_records.iter().any(|record| !record.stored_group.deleted))
     }
 
@@ -280,8 +281,20 @@ impl GroupManager {
         &self,
         id: &GroupId,
     ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
-        let (other_records, local) =
-            (self.other_candidate_shards(id), self.shard_host().local_origin().region);
+        let (mut records, unreachable_shard) = self.same_name_records_in_other_origins(id).await?;
+        // Groups with the same name in two regions are distinct unless their scope is global.
+        records.retain(|record| {
+            record.shard.origin.region == self.shard_host().local_origin().region
+                || record.stored_group.scope == i32::from(v1::GroupScope::Global)
+        });
+        Ok((records, unreachable_shard))
+    }
+
+    async fn same_name_records_in_other_origins(
+        &self,
+        id: &GroupId,
+    ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
+        let other_records = self.other_candidate_shards(id);
         let rows = self.reads().read_rows(other_records.clone(), &group_row_query(id)).await?;
         let responding_shards: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
         // A shard that has no replicas yet does not count as unreachable, because its region has only just been added.
@@ -289,15 +302,7 @@ impl GroupManager {
             !responding_shards.contains(shard)
                 && !self.region().readable_replicas(*shard).replica_set_members.is_empty()
         };
-        // Groups with the same name in two regions are distinct unless their scope is global.
-        let is_same_group = |record: &GroupRecord| {
-            record.shard.origin.region == local
-                || record.stored_group.scope == i32::from(v1::GroupScope::Global)
-        };
-        Ok((
-            parse_group_records(rows).filter(is_same_group).collect(),
-            other_records.into_iter().find(is_unreachable),
-        ))
+        Ok((parse_group_records(rows).collect(), other_records.into_iter().find(is_unreachable)))
     }
 
     /// Returns all rows of a shard whose keys start with `prefix`. Called by the group's coordinator.

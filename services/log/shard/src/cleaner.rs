@@ -199,6 +199,7 @@ impl VolumeCleaner {
             last_applied_seqs(self.reader.index())?,
             is_full,
         );
+        self.reader.retention_holds().release_state_frames(self.reader.index(), now)?;
         self.expire_idempotency_keys(now)?;
         let live_bytes = self.trim_expired(now, &mut report)?;
         let shortfall_bytes = self.disk_pressure.space_shortfall_bytes(live_bytes);
@@ -608,7 +609,8 @@ impl VolumeCleaner {
                 *is_intact &= first_damaged != Some(header.seq);
             }
         }
-        FileCompactionPlan::plan(&scanned_file, &self.writer.log_ends(), index, volume)
+        let held_after = |shard| self.reader.retention_holds().state_held_after(shard);
+        FileCompactionPlan::plan(&scanned_file, &self.writer.log_ends(), &held_after, index, volume)
     }
 
     /// Rewrites the live frames of a file. Returns the number of the file's last write round, or `None` if it cannot be
@@ -640,7 +642,12 @@ impl VolumeCleaner {
                 self.is_out_of_space = self.is_space_low || self.writer.is_disk_full();
                 return Ok(None);
             };
-            index.apply_compaction(step.shard, &step.into_result(&locations), self.pass_started_at)?;
+            self.reader.retention_holds().apply_compaction_step(
+                index,
+                step,
+                &locations,
+                self.pass_started_at,
+            )?;
             if !self.writer.is_disk_full() {
                 let mut pause =
                     volume.scheduler().pause_after(BackgroundStep::MustKeepUp(entry_bytes as u64), start);

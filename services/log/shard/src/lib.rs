@@ -28,6 +28,7 @@ mod eviction;
 mod file_scans;
 mod former_replica;
 mod handle;
+mod held_state;
 pub mod histories;
 mod host;
 mod invariants;

@@ -14,6 +14,8 @@ use crate::{ShardHost, erase};
 const PURGE_POLL_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(4));
 /// Interval between warnings that a volume file still holds frames of an erased shard.
 const PURGE_WARNING_INTERVAL: Duration = Duration::from_secs(120);
+/// How long a purge of state rows waits for other regions before it reports which shard is late.
+const MIRRORING_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl ShardHost {
     /// Waits until no file of this node holds a frame or state row of `shards`, which must be erased already.
@@ -33,7 +35,23 @@ impl ShardHost {
     }
 
     /// Like [`ShardHost::purge_erased_shards`], for the frames of `shards` whose state rows are no longer live.
+    /// Fails while another region has not mirrored them, because it would then skip them.
     pub async fn purge_dead_state_rows(&self, shards: BTreeSet<ShardId>) -> io::Result<Option<u64>> {
+        let (reader, deadline) = (self.reader(), Instant::now() + MIRRORING_TIMEOUT);
+        for shard in shards.iter().filter_map(|shard| self.get(*shard)) {
+            let seq = shard.progress().applied_seq;
+            while !reader.retention_holds().end_state_hold(shard.id, seq) {
+                if Instant::now() >= deadline {
+                    return Err(io::Error::other(format!(
+                        "a region has not mirrored the group state in shard {}; find it with `meridian lag`",
+                        shard.id
+                    )));
+                }
+                tokio::time::sleep(PURGE_POLL_DELAY_BOUNDS.0).await;
+            }
+        }
+        // A pass that is under way could still move a held frame to a file that the scan has passed.
+        drop(self.cleaner_lock.lock().await);
         let (index, volume) = (self.shared.index.clone(), self.shared.volume.clone());
         let find_files = move || {
             shards.iter().try_for_each(|shard| index.purge_state_rows(*shard)).map_err(io::Error::other)?;

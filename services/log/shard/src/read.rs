@@ -219,6 +219,22 @@ impl LogReader {
         Ok(self.index.state_rows(shard, prefix, after, limit)?)
     }
 
+    /// See [`Index::state_rows_superseded_since`].
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn state_rows_superseded_since(&self, shard: ShardId) -> Result<Option<Timestamp>, ReadError> {
+        Ok(self.index.state_rows_superseded_since(shard)?)
+    }
+
+    /// See [`Index::compact_purged_state_rows`].
+    ///
+    /// # Errors
+    /// Fails if the index cannot be written.
+    pub fn compact_purged_state_rows(&self) -> Result<(), ReadError> {
+        Ok(self.index.compact_purged_state_rows()?)
+    }
+
     /// Returns whether the shard has applied the fence of a stream's era. False if the index cannot be read.
     pub fn has_era_fence(&self, shard: ShardId, stream: StreamId, era: u32) -> bool {
         let key = meridian_storage::partition_barrier::BarrierRowKind::EraFence.key(stream, era);

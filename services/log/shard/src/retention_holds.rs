@@ -13,6 +13,8 @@ use meridian_storage::index::{Index, IndexError};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use parking_lot::Mutex;
 
+use crate::held_state::HeldState;
+
 /// A callback that returns the last seq of a shard that all other regions have mirrored. It returns `None` if this
 /// region only mirrors the shard, because only the origin retains data for other regions.
 pub type MirroredSeqLookup = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
@@ -30,6 +32,7 @@ const INDEX_ENTRIES_PER_LOOKUP: usize = 1024;
 pub struct RetentionHolds {
     policy: OnceLock<RetentionHoldPolicy>,
     state: Mutex<RetentionHoldsState>,
+    pub(crate) held_state: Mutex<HeldState>,
     order_lane_trim_limits: Mutex<HashMap<Lane, (Offset, Timestamp)>>,
     majority_starts: Mutex<BTreeMap<Lane, Offset>>,
 }
@@ -70,7 +73,17 @@ impl RetentionHolds {
 
     /// Returns the bytes that are retained only because another region has not mirrored them.
     pub fn held_bytes(&self) -> u64 {
-        self.state.lock().held_ranges_by_lane.values().map(|held_range| held_range.bytes).sum()
+        let event_bytes: u64 = self.state.lock().held_ranges_by_lane.values().map(|range| range.bytes).sum();
+        event_bytes + self.held_state.lock().bytes
+    }
+
+    /// Returns the last seq that all other regions have mirrored, or `None` if nothing of the shard is held for them.
+    pub(crate) fn mirrored_seq(&self, shard: ShardId) -> Option<Seq> {
+        (self.policy.get()?.mirrored_seq_lookup)(shard)
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.state.lock().is_disk_full
     }
 
     /// Sets the offsets before which a majority of each lane's replicas has expired its events. They expire here too.
@@ -112,6 +125,8 @@ impl RetentionHolds {
         shards: impl IntoIterator<Item = (ShardId, Seq)>,
         is_full: bool,
     ) {
+        // State comes first, because a mirror can report missing events, but not missing state.
+        let max_event_bytes = self.max_held_bytes().saturating_sub(self.held_state.lock().bytes);
         let state = &mut *self.state.lock();
         let previous_pass = state.cleaner_pass_number;
         state.held_ranges_by_lane.retain(|_, held_range| held_range.cleaner_pass_number == previous_pass);
@@ -119,11 +134,8 @@ impl RetentionHolds {
         state.is_disk_full = is_full;
         let mut held_bytes_per_lane: Vec<u64> =
             state.held_ranges_by_lane.values().map(|held_range| held_range.bytes).collect();
-        state.max_held_bytes_per_lane = if is_full {
-            0
-        } else {
-            fair_byte_limit_per_lane(&mut held_bytes_per_lane, self.max_held_bytes())
-        };
+        state.max_held_bytes_per_lane =
+            if is_full { 0 } else { fair_byte_limit_per_lane(&mut held_bytes_per_lane, max_event_bytes) };
         state.record_snapshot(now, shards);
     }
 
@@ -135,8 +147,7 @@ impl RetentionHolds {
         expired: Range<Offset>,
     ) -> Result<Offset, IndexError> {
         let end_offset = expired.end;
-        let policy = self.policy.get().filter(|_| !expired.is_empty());
-        let Some(mirrored_seq) = policy.and_then(|policy| (policy.mirrored_seq_lookup)(shard)) else {
+        let Some(mirrored_seq) = (!expired.is_empty()).then(|| self.mirrored_seq(shard)).flatten() else {
             return Ok(end_offset);
         };
         let (previous_range, run_pass, max_bytes) = {

@@ -202,13 +202,14 @@ impl FileRetirer {
                     }
                 }
             }
-            let mut plan = FileCompactionPlan::for_frames(file, frames_by_shard, index, volume)?;
+            let held_after = |shard| reader.retention_holds().state_held_after(shard);
+            let mut plan = FileCompactionPlan::for_frames(file, frames_by_shard, &held_after, index, volume)?;
             while let Some(step) = plan.next_step(volume, MAX_MOVED_BYTES_PER_WRITE)? {
                 let start = Instant::now();
                 let Ok(Some(locations)) = self.writer.write_priority_entries(&step.entries, false) else {
                     return Ok(false);
                 };
-                index.apply_compaction(step.shard, &step.into_result(&locations), self.clock.now())?;
+                reader.retention_holds().apply_compaction_step(index, step, &locations, self.clock.now())?;
                 volume
                     .scheduler()
                     .sleep_after(BackgroundStep::MustKeepUp(MAX_MOVED_BYTES_PER_WRITE as u64), start);

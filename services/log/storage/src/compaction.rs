@@ -5,6 +5,7 @@
 //! index is durable ([`WriterHandle::release_files`](crate::WriterHandle::release_files)). A file is not compacted
 //! while it holds frames that are not durably applied or that await repair, or if damage may hide some of its entries.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId};
@@ -53,6 +54,8 @@ pub struct FileCompactionPlan {
 #[derive(Debug, Default)]
 struct ShardCompactionPlan {
     live_frames: VecDeque<(FrameHeader, FrameLocation)>,
+    /// Those of `live_frames` that are dead, but held for other regions.
+    held_seqs: BTreeSet<Seq>,
     /// The frames that log compaction has built, each with the location of the frame that it replaces.
     compacted_frames: VecDeque<(Frame, FrameLocation)>,
     dropped_frame_runs: VecDeque<DroppedFrameRun>,
@@ -66,6 +69,7 @@ pub struct CompactionStep {
     pub entries: Vec<VolumeEntry>,
     file_number: u64,
     live_frames: Vec<(FrameHeader, FrameLocation)>,
+    held_seqs: BTreeSet<Seq>,
     dropped_frame_runs: Vec<DroppedFrameRun>,
 }
 
@@ -73,13 +77,15 @@ impl FileCompactionPlan {
     /// Plans the compaction of a scanned file, or returns `None` if the file cannot be compacted now.
     ///
     /// `log_ends` has each shard's last seq, read after the scan, or 0 if the log was fully truncated. A shard that is
-    /// missing from `log_ends` has an unknown end, which prevents the compaction.
+    /// missing from `log_ends` has an unknown end, which prevents the compaction. A shard's frames of state rows after
+    /// `state_held_after` are rewritten even if they are dead.
     ///
     /// # Errors
     /// Fails if a frame or the index cannot be read, or if a checkpoint frame cannot be decoded.
     pub fn plan(
         scanned_file: &ScannedFile,
         log_ends: &BTreeMap<ShardId, Seq>,
+        state_held_after: &dyn Fn(ShardId) -> Seq,
         index: &Index,
         volume: &VolumeReader,
     ) -> Result<Option<Self>, CompactionError> {
@@ -109,7 +115,8 @@ impl FileCompactionPlan {
                 frames_by_shard.entry(shard).or_default().insert(header.seq, (*header, *location));
             }
         }
-        let plan = Self::for_frames(file_header.file_number, frames_by_shard, index, volume)?;
+        let plan =
+            Self::for_frames(file_header.file_number, frames_by_shard, state_held_after, index, volume)?;
         Ok(Some(Self { last_write_round: next_round_number.saturating_sub(1), ..plan }))
     }
 
@@ -120,6 +127,7 @@ impl FileCompactionPlan {
     pub fn for_frames(
         file_number: u64,
         frames_by_shard: FramesByShard,
+        state_held_after: &dyn Fn(ShardId) -> Seq,
         index: &Index,
         volume: &VolumeReader,
     ) -> Result<Self, CompactionError> {
@@ -127,6 +135,7 @@ impl FileCompactionPlan {
         let mut shards = VecDeque::new();
         for (shard, frames) in frames_by_shard {
             let (mut compaction, mut trimmed_lanes) = (ShardCompactionPlan::default(), BTreeSet::new());
+            let held_after = LazyCell::new(|| state_held_after(shard));
             for (header, location) in frames.into_values() {
                 let is_live = match header.kind {
                     FrameKind::Events => {
@@ -150,7 +159,9 @@ impl FileCompactionPlan {
                     }
                     _ => false,
                 };
-                if is_live {
+                let is_held = !is_live && header.kind == FrameKind::CursorCommit && header.seq > *held_after;
+                compaction.held_seqs.extend(is_held.then_some(header.seq));
+                if is_live || is_held {
                     compaction.live_frames.push_back((header, location));
                 } else {
                     compaction.push_dropped_frame_run(summarise_dropped_frame(&header, location, volume)?);
@@ -221,12 +232,13 @@ impl FileCompactionPlan {
     ) -> Result<Option<CompactionStep>, CompactionError> {
         while let Some((shard, compaction)) = self.shards.front_mut() {
             let shard = *shard;
-            let (entries, live_frames, dropped_frame_runs) = Default::default();
+            let (entries, live_frames, held_seqs, dropped_frame_runs) = Default::default();
             let mut step = CompactionStep {
                 shard,
                 entries,
                 file_number: self.file_number,
                 live_frames,
+                held_seqs,
                 dropped_frame_runs,
             };
             let (mut bytes, mut reader) = (0, volume.file_span_reader());
@@ -235,6 +247,7 @@ impl FileCompactionPlan {
                     bytes += location.len as usize;
                     step.entries.push(VolumeEntry::MovedFrame(reader.read(location, shard, header.seq)?));
                     step.live_frames.push((header, location));
+                    step.held_seqs.extend(compaction.held_seqs.take(&header.seq));
                 } else if let Some((frame, location)) = compaction.compacted_frames.pop_front() {
                     bytes += frame.encoded_len();
                     step.live_frames.push((frame.header, location));
@@ -348,6 +361,14 @@ impl ShardCompactionPlan {
 }
 
 impl CompactionStep {
+    /// Returns the dead frames that the step moves, each with its new location among `locations`.
+    pub fn held_frames(&self, locations: &[Option<FrameLocation>]) -> Vec<(Seq, FrameLocation)> {
+        let seqs = self.live_frames.iter().map(|(header, _)| header.seq);
+        seqs.zip(locations.iter().copied().flatten())
+            .filter(|(seq, _)| self.held_seqs.contains(seq))
+            .collect()
+    }
+
     /// Returns the index update to apply once the entries are synced at `locations`.
     pub fn into_result(self, locations: &[Option<FrameLocation>]) -> CompactionResult {
         let mut locations = locations.iter().copied().flatten();

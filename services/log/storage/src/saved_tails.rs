@@ -13,6 +13,8 @@ use crate::frame::{Frame, FrameHeader, MAX_FRAME_HEADER_BYTES};
 /// The number is the format version.
 const FILE_PREFIX: &str = "tail-1-";
 const TEMPORARY_FILE: &str = "tail-1.tmp";
+/// Marks a tail whose deletion has begun, because a crash can leave it partly overwritten.
+const DELETED_FILE_PREFIX: &str = "deleted-tail-1-";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SavedTail {
@@ -76,14 +78,28 @@ impl SavedTailStore {
         for name in self.0.list()? {
             match SavedTail::from_file_name(&name) {
                 Some(tail) if is_kept(&tail) => kept.push(tail),
-                None if name != TEMPORARY_FILE => {}
-                _ => {
-                    self.0.remove(&name)?;
+                Some(_) => {
+                    let deleted_name = name.replacen(FILE_PREFIX, DELETED_FILE_PREFIX, 1);
+                    self.0.rename(&name, &deleted_name)?;
                     self.0.sync_dir()?;
+                    self.erase(&deleted_name)?;
                 }
+                None if name == TEMPORARY_FILE || name.starts_with(DELETED_FILE_PREFIX) => {
+                    self.erase(&name)?
+                }
+                None => {}
             }
         }
         Ok(kept)
+    }
+
+    fn erase(&self, name: &str) -> io::Result<()> {
+        match self.0.erase(name) {
+            // A concurrent call has erased it.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => result?,
+        }
+        self.0.sync_dir()
     }
 
     /// Reads the frames that start within `max_bytes` of byte `position`.

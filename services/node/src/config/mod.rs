@@ -419,8 +419,8 @@ pub struct StorageSection {
     /// `meridian check` warns if a stream is compacted or restricted to some regions.
     #[schemars(example = true)]
     pub overwrite_deleted: Option<bool>,
-    /// Maximum amount of this region's own events to retain past their retention until every other region has mirrored
-    /// them. `0B` disables this. These events are not retained when the disk is full.
+    /// Maximum amount of this region's own expired events and replaced group state to retain until every other region has
+    /// mirrored them. `0B` disables this. They are not retained when the disk is full.
     pub held_for_regions: ByteSize,
     /// Behaviour when the disk is full. `refuse` rejects publishes until space is available. `drop-oldest` frees space
     /// by deleting the oldest events early, from streams that have a retention limit.

@@ -146,7 +146,7 @@ impl ClientServers {
         tasks.spawn(run_home_follower(groups.clone()));
         tasks.spawn(run_tenant_mover(groups.clone()));
         tasks.spawn(meridian_groups::restriction::run_state_encryption(groups.clone()));
-        tasks.spawn(run_group_compaction(groups.clone()));
+        tasks.spawn(run_group_compaction(groups.clone(), node.config.storage.dropped_leaves_within.get()));
         tasks.spawn(run_quota_sync(billing.metering_service().clone()));
         tasks.spawn(billing.metering_service().clone().run_metering());
         tasks.spawn(run_billing_gauge_updates(billing.clone()));

@@ -9,7 +9,7 @@ use meridian_types::ShardId;
 use meridian_wire::{ApiError, Reason};
 
 use super::ended_logs::{Tombstones, adopt_from_ended_logs};
-use crate::compaction::compact_group_rows;
+use crate::compaction::remove_tenant_rows;
 use crate::errors::{commit_error_to_api, not_leader_error};
 use crate::lookup::{RowSource, wait_until_commits_applied};
 use crate::manager::GroupManager;
@@ -50,7 +50,7 @@ pub(super) async fn complete_step(
             let transactions = manager.load_transactions(&coordinator).await?;
             transactions.lock().forget_tenant(tenant);
             commit(&coordinator, Vec::new()).await?;
-            Box::pin(compact_group_rows(manager, shard, Some(tenant))).await?;
+            Box::pin(remove_tenant_rows(manager, shard, tenant)).await?;
         }
         _ => {}
     }

@@ -212,7 +212,7 @@ metrics! {
         stored_bytes: Gauge, "Bytes of batches stored on this node, from all regions";
         dropped_events: Counter, "Events removed from this node by retention, trimming or stream deletion";
         dropped_bytes: Counter, "Bytes removed from this node by retention, trimming or stream deletion";
-        held_bytes: Gauge, "Bytes retained past their retention limit because another region has not mirrored them yet";
+        held_bytes: Gauge, "Bytes of expired events and replaced group state that are retained because another region has not mirrored them yet";
         held_limit_bytes: Gauge, "Limit for held_bytes, set by `storage.held_for_regions`";
         dropped_early_events: Counter, "Events removed before their retention limit because the disk was full; included in dropped_events";
         log_compaction_runs: Counter, "Times that this node has compacted a stream up to its horizon";

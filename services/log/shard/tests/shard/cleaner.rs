@@ -373,7 +373,13 @@ fn move_live_frames(process: &NodeProcess, file: u64) {
     let reader = process.host.reader();
     let volume = reader.volume();
     let scanned = volume.scan(file).expect("a disk").expect("a file");
-    let plan = FileCompactionPlan::plan(&scanned, &process.writer.log_ends(), &process.index, volume);
+    let plan = FileCompactionPlan::plan(
+        &scanned,
+        &process.writer.log_ends(),
+        &|_| Seq(u64::MAX),
+        &process.index,
+        volume,
+    );
     let mut plan = plan.expect("an index").expect("a plan");
     while let Some(mut step) = plan.next_step(volume, 8 << 10).expect("readable") {
         let entries = std::mem::take(&mut step.entries);

@@ -1,14 +1,19 @@
-//! Tests that expired events are retained until other regions have mirrored them, whereas explicit trimming does not
+//! Tests that expired events and replaced state are retained until other regions have mirrored them, whereas explicit trimming does not
 //! wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
+use crate::cleaner::{catch_up_mirror, clean_until};
+use crate::node::{
+    LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, local_shard, partition_in_shard, runtime,
+};
 use meridian_shard::{CleanerConfig, DiskFullPolicy, LaneEviction, LaneRetention, RetentionLookup};
+use meridian_storage::StateRow;
+use meridian_storage::index::DeadBytes;
 use meridian_types::settings::TieringPolicy;
-use meridian_types::{Cursor, Hlc, Lane, Offset, Seq};
+use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, RegionId, Seq, TenantId};
 
 const FAST_CLEANER_CONFIG: CleanerConfig = CleanerConfig {
     lane_scan_interval: Duration::from_millis(10),
@@ -126,4 +131,100 @@ fn eviction_waits_for_uploads_and_other_regions_and_is_no_expiry() {
     });
     drop(runtime);
     node.shut_down(process);
+}
+
+/// Writes ten values of one row, and returns the seq of each.
+async fn replace_a_row(process: &NodeProcess) -> Vec<Seq> {
+    assert!(process.wait_ready().await);
+    let (shard, mut seqs) = (process.host.get(local_shard(0)).expect("an open shard"), Vec::new());
+    for value in 1..=10 {
+        let payload = StateRow::encode_all(&[StateRow { key: "position".into(), value: vec![value].into() }]);
+        seqs.push(shard.store_state_rows(TenantId(0), payload).await.expect("an ack").seq);
+    }
+    shard.watch_progress().wait_for(|progress| progress.applied_seq >= seqs[9]).await.expect("a task");
+    seqs
+}
+
+fn is_dropped(process: &NodeProcess, seq: Seq) -> bool {
+    process.index.dropped_seq_range(local_shard(0), seq).expect("an index").is_some()
+}
+
+#[test]
+fn lagging_mirror_receives_every_value_of_a_row() {
+    let (mut node, mut remote_node) = (SimNode::new(11), SimNode::new(12));
+    remote_node.local_origin = Origin::first(RegionId(2));
+    let runtime = runtime();
+    let processes = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        let seqs = replace_a_row(&process).await;
+        let mirrored_seq = Arc::new(AtomicU64::new(seqs[2].0));
+        let (reader, shared_seq) = (process.host.reader(), mirrored_seq.clone());
+        let holds = reader.retention_holds();
+        holds.set_policy(Arc::new(move |_| Some(Seq(shared_seq.load(Ordering::Relaxed)))), 1 << 20);
+        clean_until(&process, Arc::new(|_| None), |process| is_dropped(process, seqs[2])).await;
+        assert!(holds.held_bytes() > 0);
+
+        // Wherever the mirror stops, it has the value that the origin had at that point.
+        let mirror = remote_node.start().expect("the disk should work");
+        catch_up_mirror(&process, &mirror).await;
+        assert_eq!(
+            seqs.iter().filter(|seq| is_dropped(&mirror, **seq)).collect::<Vec<_>>(),
+            Vec::from_iter(&seqs[..3])
+        );
+
+        mirrored_seq.store(seqs[9].0, Ordering::Relaxed);
+        clean_until(&process, Arc::new(|_| None), |process| {
+            is_dropped(process, seqs[8]) && holds.held_bytes() == 0
+        })
+        .await;
+        assert!(!is_dropped(&process, seqs[9]));
+        (process, mirror)
+    });
+    drop(runtime);
+    drop(processes);
+}
+
+#[test]
+fn replaced_state_is_not_held_beyond_the_limit() {
+    let (mut node, runtime) = (SimNode::new(13), runtime());
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        let seqs = replace_a_row(&process).await;
+        process.host.reader().retention_holds().set_policy(Arc::new(|_| Some(Seq::ZERO)), 0);
+        clean_until(&process, Arc::new(|_| None), |process| is_dropped(process, seqs[8])).await;
+        process
+    });
+    drop(runtime);
+    drop(process);
+}
+
+#[test]
+fn purge_of_state_waits_for_mirrors_but_not_for_a_region_that_joins_later() {
+    let (mut node, runtime) = (SimNode::new(14), runtime());
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        let seqs = replace_a_row(&process).await;
+        let mirrored_seq = Arc::new(AtomicU64::new(0));
+        let (reader, shared_seq, host) = (process.host.reader(), mirrored_seq.clone(), process.host.clone());
+        let holds = reader.retention_holds();
+        holds.set_policy(Arc::new(move |_| Some(Seq(shared_seq.load(Ordering::Relaxed)))), 1 << 20);
+        let purge = tokio::spawn(async move { host.purge_dead_state_rows([local_shard(0)].into()).await });
+        clean_until(&process, Arc::new(|_| None), |_| holds.held_bytes() > 0).await;
+        assert!(!purge.is_finished() && !is_dropped(&process, seqs[0]));
+
+        // No cleaner runs until the purge has chosen its files.
+        mirrored_seq.store(u64::MAX, Ordering::Relaxed);
+        let is_urgent = |dead: &DeadBytes| dead.dead_since == DeadBytes::URGENT_COMPACTION_TIMESTAMP;
+        while !process.index.dead_bytes_by_file().values().any(is_urgent) {
+            assert!(!purge.is_finished());
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        mirrored_seq.store(0, Ordering::Relaxed);
+        clean_until(&process, Arc::new(|_| None), |_| purge.is_finished()).await;
+        assert_eq!(purge.await.expect("a task").expect("a purge"), None);
+        assert!(is_dropped(&process, seqs[8]));
+        process
+    });
+    drop(runtime);
+    drop(process);
 }

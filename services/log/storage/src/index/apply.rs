@@ -309,7 +309,8 @@ impl<'a> FrameApplier<'a> {
             mut batch,
         } = self;
         transactions.write(&mut batch);
-        let mut dead_bytes = state_rows.write(kv, shard, (first_seq, &locations), &mut batch)?;
+        let now = last_applied_frame.hlc.time();
+        let mut dead_bytes = state_rows.write(kv, shard, (first_seq, &locations), now, &mut batch)?;
         for location in deleted_frames {
             *dead_bytes.entry(location.file_number).or_default() += u64::from(location.len);
         }

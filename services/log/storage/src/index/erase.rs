@@ -38,7 +38,12 @@ impl Index {
             self.delete_prefix(Family::Lanes, &keys::lane_key(lane))?;
         }
         self.delete_prefix(Family::Cursors, &state_row_key(shard, &[]))?;
-        for tag in [keys::LAST_KEYED_BATCH_TAG, keys::IDEMPOTENCY_KEY_TAG, keys::KEY_PAGE_TAG] {
+        for tag in [
+            keys::LAST_KEYED_BATCH_TAG,
+            keys::IDEMPOTENCY_KEY_TAG,
+            keys::KEY_PAGE_TAG,
+            keys::SUPERSEDED_ROWS_TAG,
+        ] {
             self.delete_prefix(Family::Cursors, &shard_row_key(tag, shard, &[]))?;
         }
         let mut range = KeyRange::prefix(&keys::shard_key(shard));

@@ -37,6 +37,9 @@
 //!            20 ‖ shard ‖ lane        page number u64 ‖ index in the page u32
 //!            ‖ idempotency key's hash
 //!            21 ‖ shard               key of the last page that a batch should follow
+//!            22 ‖ shard               v ‖ last seq with a superseded state row u64 ‖ since u64
+//!            23 ‖ shard ‖ seq u64     empty: a purge whose rows may still be in the index's files
+//!            24 ‖ shard ‖ file u64    v ‖ last seq u64 ‖ bytes u64, of dead frames held for other regions
 //! usage      tenant u32 ‖ stream u64  v ‖ events u64 ‖ bytes u64
 //!            ‖ shard
 //! marks      shard                    v ‖ seq u64 ‖ log epoch u32 ‖ hlc u64 ‖ chain 16 bytes
@@ -99,6 +102,15 @@ pub const IDEMPOTENCY_KEY_TAG: u8 = 20;
 
 /// First key byte of the pointer to a shard's last page with a batch in the `cursors` column family.
 pub const LAST_KEYED_BATCH_TAG: u8 = 21;
+
+/// First key byte of the summary of a shard's superseded state rows in the `cursors` column family.
+pub const SUPERSEDED_ROWS_TAG: u8 = 22;
+
+/// First key byte of a purge that awaits a compaction of the index, in the `cursors` column family.
+pub const PURGE_TAG: u8 = 23;
+
+/// First key byte of the count of a shard's held frames in a volume file, in the `cursors` column family.
+pub const HELD_FRAMES_TAG: u8 = 24;
 
 /// The key under which the index's format version is stored, in [`Family::Default`].
 pub const FORMAT_VERSION_KEY: &[u8] = b"format";

@@ -73,7 +73,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::index::{FrameIndexUpdate, MemoryKeyValueStore};
+    use crate::index::keys::PURGE_TAG;
+    use crate::index::{
+        FrameIndexUpdate, KeyValueStore, MemoryKeyValueStore, RocksConfig, RocksKeyValueStore,
+    };
     use crate::partition_barrier::{BarrierRowKind, PartitionBarrier};
     use crate::{ChainHash, DroppedFrameRun, FrameHeader, FrameKind, FrameLocation};
 
@@ -178,6 +181,56 @@ mod tests {
             index.barrier_counts().record(stream, 4);
             assert_eq!([stream, StreamId(7)].map(|stream| index.barrier_counts().get(stream)), [5, 0]);
         }
+    }
+
+    #[test]
+    fn superseded_rows_are_reported_until_a_purge_covers_their_frames() {
+        let fence = |value: &'static str| StateRow {
+            key: BarrierRowKind::MoveFence.key(StreamId(6), 1).into(),
+            value: value.into(),
+        };
+        let steps: [(&[StateRow], bool); 8] = [
+            (&[row("a", "1"), row("b", "1"), row("empty", ""), fence("1")], false),
+            (&[row("empty", ""), fence("")], false),
+            (&[row("a", "2")], true),
+            // The first purge has its cutoff here, and misses a value that is replaced while it rewrites the rows.
+            (&[row("a", "2"), row("b", "1")], true),
+            (&[row("a", "3")], true),
+            (&[StateRow::purge_marker(Seq(3))], true),
+            (&[row("a", "3"), row("b", "1")], true),
+            (&[StateRow::purge_marker(Seq(6))], false),
+        ];
+        let log = build_log(&steps.map(|(rows, _)| rows));
+        for (end, (_, is_reported)) in (1..).zip(steps) {
+            for frames_per_run in 1..=end {
+                let index = new_index();
+                log[..end].chunks(frames_per_run).for_each(|run| apply(&index, run));
+                let since = index.state_rows_superseded_since(SHARD).unwrap();
+                assert_eq!(since.is_some(), is_reported, "{end} frames in runs of {frames_per_run}");
+            }
+        }
+    }
+
+    #[test]
+    fn purged_rows_leave_the_index_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let kv = Arc::new(RocksKeyValueStore::open(dir.path(), &RocksConfig::default()).unwrap());
+        let index = Index::open(kv.clone()).unwrap();
+        let has_secret = || {
+            let files = std::fs::read_dir(dir.path()).unwrap();
+            let mut contents = files.filter_map(|file| std::fs::read(file.unwrap().path()).ok());
+            contents.any(|bytes| bytes.windows(8).any(|window| window == b"q7Zk2xWv"))
+        };
+        let log = build_log(&[&[row("job", "q7Zk2xWv")], &[StateRow::purge_marker(Seq(1))]]);
+        for frame in log.chunks(1) {
+            apply(&index, frame);
+            kv.flush().unwrap();
+        }
+        assert!(has_secret());
+        index.compact_purged_state_rows().unwrap();
+        assert!(!has_secret());
+        let purges = kv.scan(Family::Cursors, &KeyRange::prefix(&[PURGE_TAG]), ScanDirection::Forward, 1);
+        assert!(purges.unwrap().is_empty());
     }
 
     #[test]

@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use meridian_types::{Seq, ShardId};
+use meridian_types::{Seq, ShardId, Timestamp};
 
 use super::key_page::KeyPage;
 use super::key_rows::{StoredKeyPage, write_key_pages};
 use super::keys::{self, Family};
 use super::rows::find_locations_row;
+use super::superseded_rows::RowRemovals;
 use super::{IndexError, KeyRange, KeyValueStore, KvBatch, RowError, ScanDirection};
 use crate::FrameLocation;
 use crate::partition_barrier::BarrierRowKind;
@@ -30,8 +31,7 @@ pub(super) struct StateRowUpdates {
     key_pages: Vec<StoredKeyPage>,
     /// The bytes of state rows that have been overwritten, keyed by the seq of the frame that first wrote them.
     overwritten_bytes_by_seq: BTreeMap<Seq, u64>,
-    /// State rows that were last written by a frame at or before this seq are deleted.
-    purge_through_seq: Seq,
+    removals: RowRemovals,
 }
 
 impl StateRowUpdates {
@@ -43,13 +43,13 @@ impl StateRowUpdates {
                 continue;
             }
             // A frame can purge only the rows of earlier frames.
-            self.purge_through_seq =
-                self.purge_through_seq.max(row.purge_through_seq().unwrap_or_default().min(seq.prev()));
+            let purge_through_seq = row.purge_through_seq().unwrap_or_default().min(seq.prev());
+            self.removals.purge_through_seq = self.removals.purge_through_seq.max(purge_through_seq);
             let StateRow { key, value } = row;
-            let key_len = key.len();
-            if let Some((old_seq, old_value)) = self.rows.insert(key, (seq, value)) {
+            if let Some((old_seq, old_value)) = self.rows.insert(key.clone(), (seq, value)) {
                 *self.overwritten_bytes_by_seq.entry(old_seq).or_default() +=
-                    (key_len + old_value.len()) as u64;
+                    (key.len() + old_value.len()) as u64;
+                self.removals.supersede(&key, old_seq, &old_value);
             }
         }
     }
@@ -65,9 +65,11 @@ impl StateRowUpdates {
         kv: &dyn KeyValueStore,
         shard: ShardId,
         (first_seq, locations): (Seq, &[FrameLocation]),
+        now: Timestamp,
         batch: &mut KvBatch,
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
-        let Self { mut rows, key_pages, mut overwritten_bytes_by_seq, purge_through_seq } = self;
+        let Self { mut rows, key_pages, mut overwritten_bytes_by_seq, mut removals } = self;
+        let purge_through_seq = removals.purge_through_seq;
         write_key_pages(kv, shard, key_pages, &mut overwritten_bytes_by_seq, batch)?;
         if purge_through_seq > Seq::ZERO {
             purge_state_rows(
@@ -90,9 +92,11 @@ impl StateRowUpdates {
             if let Some(old_value) = kv.get(Family::Cursors, &full_key)? {
                 let (old_seq, old_value) = split_seq_and_value(&full_key, &old_value)?;
                 *overwritten_bytes_by_seq.entry(old_seq).or_default() += (key.len() + old_value.len()) as u64;
+                removals.supersede(&key, old_seq, old_value);
             }
             batch.put(Family::Cursors, full_key, [&seq.0.to_le_bytes()[..], &value].concat());
         }
+        removals.write(kv, shard, now, batch)?;
         let mut dead_bytes = BTreeMap::new();
         for (seq, bytes) in overwritten_bytes_by_seq {
             let location_if_new =

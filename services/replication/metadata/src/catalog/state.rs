@@ -440,15 +440,18 @@ impl Catalog {
     /// Iterates over the deleted streams that had the same name as `stream`, newest first. Only deletions that are
     /// still in `recent_replies` are found.
     pub fn deleted_streams_with_same_name(&self, stream: &StreamRow) -> impl Iterator<Item = StreamId> {
-        let deleted_stream =
-            self.recent_replies.iter().rev().filter_map(|recorded| match &recorded.outcome {
-                CommandOutcome::StreamDeleted(deleted_stream) => Some(deleted_stream),
-                _ => None,
-            });
         let is_predecessor = |row: &&Arc<StreamRow>| {
             row.tenant == stream.tenant && row.name == stream.name && row.id < stream.id
         };
-        deleted_stream.filter(is_predecessor).map(|row| row.id)
+        self.recently_deleted_streams().filter(is_predecessor).map(|row| row.id)
+    }
+
+    /// Iterates over the streams whose deletion is still in `recent_replies`, newest first.
+    pub fn recently_deleted_streams(&self) -> impl Iterator<Item = &Arc<StreamRow>> {
+        self.recent_replies.iter().rev().filter_map(|recorded| match &recorded.outcome {
+            CommandOutcome::StreamDeleted(deleted_stream) => Some(deleted_stream),
+            _ => None,
+        })
     }
 
     /// Total number of partitions in the tenant's streams.

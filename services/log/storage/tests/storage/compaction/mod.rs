@@ -283,7 +283,8 @@ fn truncation_survives_restart_at_replay_point() {
     let reader = volume.reader();
     let plan_compaction = |file, ends: &BTreeMap<ShardId, Seq>| {
         let scanned_file = reader.scan(file).expect("scan file").expect("a file");
-        FileCompactionPlan::plan(&scanned_file, ends, &harness.index, &reader).expect("plan compaction")
+        FileCompactionPlan::plan(&scanned_file, ends, &|_| Seq(u64::MAX), &harness.index, &reader)
+            .expect("plan compaction")
     };
     assert!(
         plan_compaction(frame_file, &BTreeMap::new()).is_none(),
@@ -505,9 +506,14 @@ impl Harness {
         let mut compacted_files = Vec::new();
         for (file, _) in dead_bytes.into_iter().take(if min_files > 0 { 100 } else { 2 }) {
             let Some(scanned_file) = reader.scan(file).ok().flatten() else { continue };
-            let compaction =
-                FileCompactionPlan::plan(&scanned_file, &volume.log_ends(), &self.index, &reader)
-                    .expect("plan compaction");
+            let compaction = FileCompactionPlan::plan(
+                &scanned_file,
+                &volume.log_ends(),
+                &|_| Seq(u64::MAX),
+                &self.index,
+                &reader,
+            )
+            .expect("plan compaction");
             let Some(mut compaction) = compaction else { continue };
             let last_round = compaction.last_write_round();
             while let Some(step) = compaction.next_step(&reader, 8 << 10).expect("read compaction step") {

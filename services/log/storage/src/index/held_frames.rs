@@ -100,3 +100,32 @@ impl Index {
         Ok(held_bytes)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use meridian_types::{Origin, RegionId, ShardNo};
+
+    use super::*;
+    use crate::index::MemoryKeyValueStore;
+
+    #[test]
+    fn held_frames_count_once_across_moves_and_restarts_until_they_are_released() {
+        let shard = ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(3) };
+        let frame = |seq, file_number| (Seq(seq), FrameLocation { file_number, byte_offset: 0, len: 100 });
+        let index = Index::open(Arc::new(MemoryKeyValueStore::new())).unwrap();
+        index.record_held_frames(shard, 1, &[frame(5, 2), frame(6, 2), frame(7, 3)]).unwrap();
+        index.record_held_frames(shard, 3, &[frame(7, 4)]).unwrap();
+
+        let index = Index::open(index.kv.clone()).unwrap();
+        let release_through = |seq| {
+            let held_bytes = index.release_held_frames(|_| Seq(seq), Timestamp(1)).unwrap();
+            let dead_bytes = index.dead_bytes_by_file().into_iter().map(|(file, dead)| (file, dead.bytes));
+            (held_bytes, dead_bytes.collect::<Vec<_>>())
+        };
+        assert_eq!(release_through(5), (300, vec![]));
+        assert_eq!(release_through(6), (100, vec![(2, 200)]));
+        assert_eq!(release_through(7), (0, vec![(2, 200), (4, 100)]));
+    }
+}

@@ -33,7 +33,7 @@ impl IndexRow for SupersededRows {
     }
 }
 
-/// What a run of frames has superseded and purged. `Seq::ZERO` means nothing.
+/// The state rows that a run of frames has superseded and purged. Each seq is zero if there are none.
 #[derive(Clone, Copy, Default)]
 pub(super) struct RowRemovals {
     /// The last frame with a value that the run has superseded.

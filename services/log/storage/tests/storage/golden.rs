@@ -181,6 +181,23 @@ fn saved_tail_of_format_1_is_readable() {
 }
 
 #[test]
+fn deleted_tail_is_overwritten_even_if_its_deletion_was_interrupted() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = meridian_storage::RealDisk::open(dir.path()).unwrap().overwriting_deleted(true);
+    let store = SavedTailStore(Arc::new(disk));
+    let tail = store.save([sample_frame(FrameKind::Events)].into_iter()).unwrap().unwrap();
+    let paths =
+        [tail.file_name(), "deleted-tail-1-65537-0-1-1-1".to_owned()].map(|name| dir.path().join(name));
+    std::fs::copy(&paths[0], &paths[1]).unwrap();
+    let open_files = paths.each_ref().map(|path| std::fs::File::open(path).unwrap());
+    assert!(store.retain(|_| false).unwrap().is_empty());
+    for (path, file) in paths.iter().zip(open_files) {
+        let bytes = std::io::read_to_string(file).unwrap();
+        assert!(!path.exists() && !bytes.is_empty() && bytes.bytes().all(|byte| byte == 0));
+    }
+}
+
+#[test]
 fn saved_tail_encoding_is_stable() {
     let name = "tail-1-16909060-1286-506664896818842894-506664896818842894-252711186";
     let frames = [FrameKind::Events, FrameKind::Tick].map(sample_frame);

@@ -367,6 +367,12 @@ fn features_leave_no_removed_value_in_free_blocks() {
 }
 
 #[test]
+fn features_erase_the_error_texts_of_a_deleted_queue_or_stream() {
+    next_seed_reaches("2152067", &["DryRuns"], &["error texts: erased with their queue"]);
+    next_seed_reaches("2152105", &["DryRuns"], &["error texts: erased with their stream"]);
+}
+
+#[test]
 fn features_deliver_jobs_through_failovers_and_report_trimmed_ones() {
     next_seed_reaches(
         "1007233",

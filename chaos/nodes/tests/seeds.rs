@@ -143,6 +143,11 @@ fn tiering_runs_through_crashes_and_a_hung_bucket() {
 }
 
 #[test]
+fn tiering_erases_uploads_that_arrive_after_their_timeout() {
+    next_seed_reaches("2153014", &["HungBucket"], &["tiering: HungBucket finished"]);
+}
+
+#[test]
 fn tiering_mutant_is_caught() {
     assert!(simulator(&["mutants", "EvictBeforeUpload"], 0).contains("caught in run"));
 }

@@ -94,6 +94,8 @@ pub(crate) struct StreamWorker {
     healer: Healer,
     rewriter: Rewriter,
     swept_at: Option<Instant>,
+    /// An upload that has timed out can still arrive after the sweep that follows its failure.
+    expects_late_upload: bool,
     /// The last fill that this worker has started.
     fill_id: u64,
     failures: BTreeMap<Task, Failures>,
@@ -183,6 +185,7 @@ impl StreamWorker {
             }
             _ => {}
         }
+        self.expects_late_upload |= self.swept_at.is_none();
         let previous = self.failures.get(&task).map(|failures| (failures.count, failures.since));
         let (earlier_count, since) = previous.unwrap_or((0, context.gateway.clock().now()));
         let rounds = if task == Task::Upload { 0 } else { earlier_count.min(MAX_RETRY_ROUNDS) };
@@ -199,11 +202,17 @@ impl StreamWorker {
 
     async fn sweep(&mut self, context: &TierContext) -> Result<Progress, TierError> {
         delete_replaced_objects(context, self.stream).await?;
-        let is_due = self.swept_at.is_none_or(|time| time.elapsed() >= sweep_interval(context));
+        let interval = if self.expects_late_upload {
+            context.settings.erase_within / 2
+        } else {
+            sweep_interval(context)
+        };
+        let is_due = self.swept_at.is_none_or(|time| time.elapsed() >= interval);
         if self.is_owner && is_due && context.row(self.stream).is_some() {
             let missing = Box::pin(sweep_stream(context, self.stream)).await?;
             self.repairer.suspicions.extend(missing.into_iter().map(Suspicion::Object));
             if self.swept_at.replace(Instant::now()).is_some() {
+                self.expects_late_upload = false;
                 self.healer.look_again();
             }
         }

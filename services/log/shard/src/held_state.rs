@@ -5,22 +5,12 @@
 //!
 //! Compaction moves a held frame like a live one. The frame counts as dead again once its hold ends.
 
-use std::collections::HashMap;
-
 use meridian_storage::FrameLocation;
 use meridian_storage::compaction::CompactionStep;
 use meridian_storage::index::{Index, IndexError};
 use meridian_types::{Seq, ShardId, Timestamp};
 
 use crate::RetentionHolds;
-
-#[derive(Default)]
-pub(crate) struct HeldState {
-    /// The size of the held frames. Until the cleaner's next pass, a frame counts once more each time that it moves.
-    pub bytes: u64,
-    /// A shard's frames up to this seq are being erased, and are not held for a region that joins meanwhile.
-    erased_through: HashMap<ShardId, Seq>,
-}
 
 impl RetentionHolds {
     /// Returns the seq after which compaction must retain a shard's dead frames of state rows.

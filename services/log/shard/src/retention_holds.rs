@@ -13,8 +13,6 @@ use meridian_storage::index::{Index, IndexError};
 use meridian_types::{Lane, Offset, Seq, ShardId, Timestamp};
 use parking_lot::Mutex;
 
-use crate::held_state::HeldState;
-
 /// A callback that returns the last seq of a shard that all other regions have mirrored. It returns `None` if this
 /// region only mirrors the shard, because only the origin retains data for other regions.
 pub type MirroredSeqLookup = Arc<dyn Fn(ShardId) -> Option<Seq> + Send + Sync>;
@@ -35,6 +33,15 @@ pub struct RetentionHolds {
     pub(crate) held_state: Mutex<HeldState>,
     order_lane_trim_limits: Mutex<HashMap<Lane, (Offset, Timestamp)>>,
     majority_starts: Mutex<BTreeMap<Lane, Offset>>,
+}
+
+/// The dead frames of state rows that are held (`held_state.rs`).
+#[derive(Default)]
+pub(crate) struct HeldState {
+    /// The size of the held frames. Until the cleaner's next pass, a frame counts once more each time that it moves.
+    pub bytes: u64,
+    /// A shard's frames up to this seq are being erased, and are not held for a region that joins meanwhile.
+    pub erased_through: HashMap<ShardId, Seq>,
 }
 
 struct RetentionHoldPolicy {

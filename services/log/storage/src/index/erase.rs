@@ -107,6 +107,24 @@ impl Index {
         Ok(self.kv.compact(Family::Cursors, &KeyRange::prefix(&state_row_key(shard, &[])))?)
     }
 
+    /// Rewrites the index files that hold the rows that purges have removed since the last call.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be written. The call can be repeated.
+    pub fn compact_purged_state_rows(&self) -> Result<(), IndexError> {
+        let range = KeyRange::prefix(&[keys::PURGE_TAG]);
+        let purges = self.kv.scan(Family::Cursors, &range, ScanDirection::Forward, usize::MAX)?;
+        let Some(((first, _), (last, _))) = purges.first().zip(purges.last()) else { return Ok(()) };
+        let rows_of = |purge: &[u8]| {
+            let shard = purge.iter().skip(1).take(keys::SHARD_KEY_BYTES).copied();
+            KeyRange::prefix(&std::iter::once(keys::STATE_ROW_KEY_TAG).chain(shard).collect::<Vec<_>>())
+        };
+        self.kv.compact(Family::Cursors, &KeyRange { end_key: rows_of(last).end_key, ..rows_of(first) })?;
+        let mut batch = KvBatch::default();
+        purges.into_iter().for_each(|(key, _)| batch.delete(Family::Cursors, key));
+        Ok(self.kv.write(batch)?)
+    }
+
     /// Makes a volume file overdue for compaction, however little of it is dead.
     ///
     /// # Errors

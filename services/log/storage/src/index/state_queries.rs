@@ -1,12 +1,13 @@
 //! Queries the state rows ([`crate::state_row`]) in the index.
 
 use bytes::Bytes;
-use meridian_types::ShardId;
+use meridian_types::{ShardId, Timestamp};
 
 use super::key_page::KeyPage;
 use super::key_rows::page_key;
 use super::keys::Family;
 use super::state_rows::{SEQ_PREFIX_BYTES, split_seq_and_value, state_row_key};
+use super::superseded_rows::superseded_since;
 use super::{Index, IndexError, KeyRange, ScanDirection};
 use crate::Frame;
 use crate::state_row::StateRow;
@@ -42,6 +43,14 @@ impl Index {
             })
         };
         stored_entries.into_iter().map(to_row).collect()
+    }
+
+    /// Returns since when a shard's frames have held old values of state rows, or `None` if a purge would remove none.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn state_rows_superseded_since(&self, shard: ShardId) -> Result<Option<Timestamp>, IndexError> {
+        superseded_since(&*self.kv, shard)
     }
 
     /// Returns whether any state row that `frame` wrote has not been overwritten since. Also true if the payload cannot

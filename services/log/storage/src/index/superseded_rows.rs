@@ -6,9 +6,9 @@
 use meridian_types::{Seq, ShardId, Timestamp};
 
 use super::key_rows::shard_row_key;
-use super::keys::{Family, PURGE_TAG, SHARD_KEY_BYTES, STATE_ROW_KEY_TAG, SUPERSEDED_ROWS_TAG};
+use super::keys::{Family, PURGE_TAG, SUPERSEDED_ROWS_TAG};
 use super::rows::{FieldReader, IndexRow, read_row};
-use super::{Index, IndexError, KeyRange, KeyValueStore, KvBatch, RowError, ScanDirection};
+use super::{IndexError, KeyValueStore, KvBatch, RowError};
 use crate::partition_barrier::parse_barrier_key;
 
 /// The old values that a shard's purges have not removed.
@@ -79,31 +79,10 @@ impl RowRemovals {
     }
 }
 
-impl Index {
-    /// Returns since when a shard's frames have held old values of state rows, or `None` if a purge would remove none.
-    ///
-    /// # Errors
-    /// Fails if the index cannot be read.
-    pub fn state_rows_superseded_since(&self, shard: ShardId) -> Result<Option<Timestamp>, IndexError> {
-        let rows = read_row::<SupersededRows>(&*self.kv, &shard_row_key(SUPERSEDED_ROWS_TAG, shard, &[]))?;
-        Ok(rows.map(|rows| rows.since))
-    }
-
-    /// Rewrites the index files that hold the rows that purges have removed since the last call.
-    ///
-    /// # Errors
-    /// Fails if the index cannot be written. The call can be repeated.
-    pub fn compact_purged_state_rows(&self) -> Result<(), IndexError> {
-        let range = KeyRange::prefix(&[PURGE_TAG]);
-        let purges = self.kv.scan(Family::Cursors, &range, ScanDirection::Forward, usize::MAX)?;
-        let Some(((first, _), (last, _))) = purges.first().zip(purges.last()) else { return Ok(()) };
-        let rows_of = |purge: &[u8]| {
-            let shard = purge.iter().skip(1).take(SHARD_KEY_BYTES).copied();
-            KeyRange::prefix(&std::iter::once(STATE_ROW_KEY_TAG).chain(shard).collect::<Vec<_>>())
-        };
-        self.kv.compact(Family::Cursors, &KeyRange { end_key: rows_of(last).end_key, ..rows_of(first) })?;
-        let mut batch = KvBatch::default();
-        purges.into_iter().for_each(|(key, _)| batch.delete(Family::Cursors, key));
-        Ok(self.kv.write(batch)?)
-    }
+pub(super) fn superseded_since(
+    kv: &dyn KeyValueStore,
+    shard: ShardId,
+) -> Result<Option<Timestamp>, IndexError> {
+    let rows = read_row::<SupersededRows>(kv, &shard_row_key(SUPERSEDED_ROWS_TAG, shard, &[]))?;
+    Ok(rows.map(|rows| rows.since))
 }

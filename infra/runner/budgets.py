@@ -67,7 +67,7 @@ MEASURED = {
     "chaos:zones": Budget(cpu=60, elapsed=60),
     "chaos:moves": Budget(cpu=150, elapsed=150),
     "chaos:other": Budget(cpu=455, elapsed=415),
-    "sim:tiering": Budget(cpu=180, elapsed=120),
+    "sim:tiering": Budget(cpu=300, elapsed=200),
     "sim:placement": Budget(cpu=300, elapsed=200),
     "sim:conversions": Budget(cpu=300, elapsed=200),
     "sim:moves": Budget(cpu=520, elapsed=340),

@@ -7,7 +7,7 @@ use meridian_sdk::types::mutant::NodeMutant::{self, *};
 use crate::plan::Workload::{self, *};
 use crate::plan::features::FIRST_FEATURE_SEED;
 use crate::plan::moves::FIRST_MOVING_SEED;
-use crate::plan::storage::StorageOptions;
+use crate::plan::storage::{FIRST_SKIPPING_SEED, StorageOptions};
 use crate::plan::{Action, Plan};
 use crate::run::{Error, Options, Run};
 
@@ -44,6 +44,7 @@ const MUTANTS: &[Target] = &[
     (ReusedKeyAccepted, Idempotency, &["features", "1 x 3"]),
     (FilterFailureHidden, Events, &["features", "1 x 3"]),
     (ScheduledJobsForgotten, Queue, &["features", "delivery times", "1 x 3", "PowerLoss"]),
+    (IncompleteStateUsed, Events, &["skipped state"]),
 ];
 
 pub fn find(name: &str) -> Result<Target, Error> {
@@ -78,6 +79,7 @@ impl Hunt {
         let first_seed = match texts[0] {
             "only moves" => FIRST_MOVING_SEED,
             "features" => FIRST_FEATURE_SEED,
+            "skipped state" => FIRST_SKIPPING_SEED,
             _ => 0,
         };
         let plans = (self.from.max(first_seed)..=u64::MAX).map(Plan::from_seed).filter(|plan| {
@@ -88,7 +90,9 @@ impl Hunt {
                 && texts.iter().all(|text| plan.mentions(text))
         });
         for (count, plan) in (1..=self.seeds.get()).zip(plans) {
-            let plan = Plan { storage: StorageOptions::default(), ..plan };
+            let storage =
+                StorageOptions { skips_state: plan.storage.skips_state, ..StorageOptions::default() };
+            let plan = Plan { storage, ..plan };
             let mutated = Plan { mutant: Some(format!("{mutant:?}")), ..plan.clone() };
             let mutated = Run::simulate(mutated, &Options::default())?;
             if mutated.first_failure().is_none() {

@@ -194,6 +194,15 @@ impl Node {
         fs::write(self.config_path(), config.replacen(&previous, &section_start(), 1))
     }
 
+    /// Takes effect when the node next starts.
+    pub fn stop_holding_for_regions(&self) -> io::Result<()> {
+        let config = fs::read_to_string(self.config_path())?;
+        fs::write(
+            self.config_path(),
+            config.replacen("storage = {", "storage = { held_for_regions = '0B',", 1),
+        )
+    }
+
     /// Each key starts with the region's name, so that no region can decrypt another's objects.
     pub fn write_master_keys(&self, digits: &[char]) -> io::Result<()> {
         let keys =

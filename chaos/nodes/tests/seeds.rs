@@ -441,6 +441,7 @@ fn features_with_a_deliberate_bug_are_caught() {
         ("ReusedKeyAccepted", "IdempotencyKeysAreUnique"),
         ("FilterFailureHidden", "FilterFailuresAreReported"),
         ("ScheduledJobsForgotten", "LossesAreReported"),
+        ("IncompleteStateUsed", "ConfirmedCommitsSurvive"),
     ] {
         let output = simulator(&["mutants", mutant], 0);
         assert!(output.contains(invariant), "{output}");

@@ -11,6 +11,7 @@ use super::{Action, Plan, Workload, pick};
 const SEED_SALT: u64 = 0x6469_736b_7300_0000;
 const FIRST_OVERWRITING_SEED: u64 = 2_150_000;
 const FIRST_PURGING_SEED: u64 = 2_152_000;
+pub const FIRST_SKIPPING_SEED: u64 = 2_155_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -35,6 +36,8 @@ pub struct StorageOptions {
     pub diverges_mirrors: bool,
     /// Whether the cluster imports one of its own topics after the workloads.
     pub imports_topic: bool,
+    /// Whether the first region discards group state that the second lacks after the workloads, and then fails.
+    pub skips_state: bool,
     /// Restricts new streams after the workloads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub move_scenario: Option<MoveScenario>,
@@ -74,6 +77,10 @@ fn can_diverge(plan: &Plan) -> bool {
         && !plan.automatic_failover
 }
 
+fn can_skip_state(plan: &Plan) -> bool {
+    can_import(plan) && (plan.regions, plan.nodes_per_region) == (3, 1) && plan.erases_quickly()
+}
+
 impl Plan {
     /// Whether the nodes erase deleted data, and purge replaced group state, within seconds.
     pub fn erases_quickly(&self) -> bool {
@@ -103,6 +110,7 @@ impl StorageOptions {
         let diverges_mirrors = plan.workloads.len() == 1 && can_diverge(plan);
         let mut options = Self {
             move_scenario: None,
+            skips_state: false,
             backs_up_bank,
             kills_restores: random.random_bool(0.4) && (backs_up_bank || plan.runs(Workload::Backup)),
             damage: if is_damaged { damage } else { FlippedBit },
@@ -129,6 +137,14 @@ impl StorageOptions {
             options.move_scenario = Some(pick(random, &[Relocation, Repair, BucketRecovery, Backup]));
             options.diverges_mirrors = false;
         }
+        if plan.seed >= FIRST_SKIPPING_SEED
+            && plan.seed.is_multiple_of(2)
+            && keeps_all_nodes
+            && can_skip_state(plan)
+            && options.move_scenario.is_none()
+        {
+            (options.skips_state, options.diverges_mirrors) = (true, false);
+        }
         options
     }
 
@@ -147,13 +163,17 @@ impl StorageOptions {
             && (plan.regions != 3 || self.diverges_mirrors || !can_diverge(plan))
         {
             Err("move_scenario needs three regions and the conditions of diverges_mirrors, which it excludes")
+        } else if self.skips_state && !can_skip_state(plan) {
+            Err(
+                "skips_state needs three regions of one node that purge group state, and the conditions of imports_topic",
+            )
         } else {
             Ok(())
         }
     }
 
     /// The texts for a plan's heading, and whether each applies.
-    pub(super) fn labels(self) -> [(bool, &'static str); 19] {
+    pub(super) fn labels(self) -> [(bool, &'static str); 20] {
         [
             (self.backs_up_bank, "bank backup"),
             (self.kills_restores, "killed restore"),
@@ -170,6 +190,7 @@ impl StorageOptions {
             (self.restores_under_load, "shard restore under load"),
             (self.diverges_mirrors, "diverged mirror"),
             (self.imports_topic, "kafka import"),
+            (self.skips_state, "skipped state"),
             (self.move_scenario == Some(MoveScenario::Relocation), "relocation"),
             (self.move_scenario == Some(MoveScenario::Repair), "repair of a custodian"),
             (self.move_scenario == Some(MoveScenario::BucketRecovery), "recovery of a custodian"),
@@ -185,8 +206,10 @@ mod tests {
     #[test]
     fn each_storage_option_is_selectable() {
         for (_, text) in StorageOptions::default().labels() {
-            let mut seeds =
-                (0..5000).chain([FIRST_OVERWRITING_SEED]).chain((FIRST_MOVING_SEED..).take(20_000));
+            let mut seeds = (0..5000)
+                .chain([FIRST_OVERWRITING_SEED])
+                .chain((FIRST_SKIPPING_SEED..).take(200))
+                .chain((FIRST_MOVING_SEED..).take(20_000));
             assert!(seeds.any(|seed| Plan::from_seed(seed).mentions(text)), "{text}");
         }
     }

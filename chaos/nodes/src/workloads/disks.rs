@@ -4,6 +4,7 @@ mod import;
 mod mirrors;
 mod moves;
 mod shards;
+mod skipped_state;
 mod transactions;
 
 use std::collections::BTreeSet;
@@ -54,6 +55,10 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     if let Some(scenario) = options.move_scenario {
         let work = Box::pin(moves::run(context, scenario));
         within(2 * TIME_LIMIT, context, Progress, "the moves", work).await?;
+    }
+    if options.skips_state {
+        let work = Box::pin(skipped_state::run(context));
+        within(2 * TIME_LIMIT, context, Progress, "the failover to an incomplete copy", work).await?;
     }
     if options.restores_shards {
         in_time(context, Progress, "the shard restore", Box::pin(shards::run(context))).await?;

@@ -625,7 +625,7 @@ impl v1::read_service_server::ReadService for ReadServer {
         }
         let (served_shards, not_here) = split_served_and_unserved_shards(&admin, shards);
         let rows_by_shard =
-            rows_to_wire(admin.reads().read_local_rows(served_shards, query_from_wire(&request)).await?);
+            rows_to_wire(admin.reads().read_local_replicas(served_shards, query_from_wire(&request)).await?);
         Ok(Response::new(v1::ReadKeptResponse { shards: rows_by_shard, not_here }))
     }
 }

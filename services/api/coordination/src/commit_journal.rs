@@ -19,7 +19,7 @@ use meridian_types::{Offset, Partition, Seq, ShardId, StreamId, TenantId};
 use meridian_wire::Message as _;
 use meridian_wire::v1::{CommitPart, CommitRecord};
 
-use crate::stored::encode_row;
+use crate::stored::{GroupId, encode_row};
 
 pub const JOURNAL_KEY_PREFIX: [u8; 1] = [7];
 const LAST_NUMBER_ROW: u8 = 0;
@@ -131,6 +131,16 @@ impl CommitJournal {
     /// Returns the settled positions of a group or, if `group` is empty, the settled events of the stream.
     pub fn settled(&self, stream: StreamId, group: &str) -> Option<&CommitPart> {
         self.settled.get(&(stream.0, group.to_owned()))
+    }
+
+    /// Iterates over the groups that have pending or settled positions. A group can occur more than once.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
+        let parts = self.pending().flat_map(|commit| &commit.record.parts).chain(self.settled.values());
+        parts.filter(|part| !part.group.is_empty()).map(|part| GroupId {
+            tenant: self.tenant,
+            name: part.group.clone(),
+            stream: StreamId(part.stream_id),
+        })
     }
 
     /// Returns an offset at or before the events of all pending commits in a partition, or `None` if it has none.

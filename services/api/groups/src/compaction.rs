@@ -1,16 +1,21 @@
 //! Compacts the stored state of groups. The live rows of a log are rewritten and all older rows are discarded, which
 //! frees space and erases deleted content.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use meridian_coordination::commit_journal::{CommitJournal, journal_key_prefix};
 use meridian_coordination::compaction::CompactionPlan;
+use meridian_coordination::stored::GroupId;
 use meridian_coordination::tenant_move::row_owner;
+use meridian_coordination::transactions::TRANSACTION_COORDINATOR_GROUP_NAME;
 use meridian_reads::local_replicas::run_blocking;
+use meridian_reads::log_ends::scan_rows;
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
-use meridian_types::{ShardId, TenantId};
+use meridian_types::{Origin, ShardId, TenantId};
 use meridian_wire::ApiError;
 use tokio::time::{Instant, sleep};
 
@@ -157,7 +162,8 @@ async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<Compa
             break;
         }
     }
-    let lookups = futures::stream::iter(compaction_plan.deleted_groups()).map(|id| async move {
+    let deleted_groups = without_journalled_groups(manager, compaction_plan.deleted_groups()).await;
+    let lookups = futures::stream::iter(deleted_groups).map(|id| async move {
         let exists_elsewhere = manager.exists_in_other_origins(&id).await?;
         Ok::<_, ApiError>((!exists_elsewhere).then_some(id))
     });
@@ -166,6 +172,28 @@ async fn plan_compaction(manager: &GroupManager, shard: ShardId) -> Result<Compa
     compaction_plan.drop_tombstones(&Vec::from_iter(removable_groups.into_iter().flatten()));
     drop_unused_keys(manager, shard, &mut compaction_plan).await?;
     Ok(compaction_plan)
+}
+
+/// Omits the groups that a commit journal may name. Without its tombstone, a new group of the same name would repeat
+/// the term of the journal's positions, and a failover would move it to them.
+async fn without_journalled_groups(manager: &GroupManager, groups: Vec<GroupId>) -> BTreeSet<GroupId> {
+    let (catalog, mut groups) = (manager.catalog().state(), BTreeSet::from_iter(groups));
+    let origins: Vec<Origin> = catalog.regions().flat_map(|region| region.origins()).collect();
+    for tenant in groups.iter().map(|id| id.tenant).collect::<BTreeSet<_>>() {
+        for &origin in &origins {
+            let shard = catalog.shard_of_group(origin, tenant, TRANSACTION_COORDINATOR_GROUP_NAME);
+            let Some(shard) = shard.filter(|shard| manager.has_replicas(*shard)) else { continue };
+            match Box::pin(scan_rows(manager.reads(), None, shard, journal_key_prefix(tenant))).await {
+                Ok(replica) if replica.is_complete => {
+                    CommitJournal::with_later_records(tenant, &replica.rows)
+                        .groups()
+                        .for_each(|id| _ = groups.remove(&id))
+                }
+                _ => groups.retain(|id| id.tenant != tenant),
+            }
+        }
+    }
+    groups
 }
 
 /// Returns the next page of rows of a shard that this node leads.

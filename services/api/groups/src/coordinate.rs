@@ -596,7 +596,7 @@ impl GroupRequestContext<'_> {
                 self.manager.group_status_in(region, &self.id).await.filter(|status| status.is_active);
             group = match (status, group) {
                 (Some(status), _) => Some(status.group),
-                (None, Some(group)) => Some(Box::pin(self.with_mirrored_state(group)).await),
+                (None, Some(group)) => Some(Box::pin(self.with_mirrored_state(group)).await?),
                 (None, None) => None,
             };
         }
@@ -613,18 +613,15 @@ impl GroupRequestContext<'_> {
 
     /// Fills in a group's settings and progress from the mirrored log. A standby region uses this while the active
     /// region is unreachable.
-    async fn with_mirrored_state(&self, group: v1::Group) -> v1::Group {
-        let Ok(Some(group_record)) = self.manager.find_group(&self.id).await else { return group };
-        let rows = self
-            .manager
-            .scan_state_rows(self.id.positions_key_prefix(), group_record.shard)
-            .await
-            .unwrap_or_default();
+    async fn with_mirrored_state(&self, group: v1::Group) -> Result<v1::Group, ApiError> {
+        let Ok(Some(group_record)) = self.manager.find_group(&self.id).await else { return Ok(group) };
+        // A Kafka consumer would reset its offsets if it got none.
+        let rows = self.manager.scan_state_rows(self.id.positions_key_prefix(), group_record.shard).await?;
         let Some(mut stored) = Group::from_rows(&group_record.stored_group, &rows, Instant::now()) else {
-            return group;
+            return Ok(group);
         };
         if Box::pin(align_with_cuts(self, &mut stored, group_record.shard.origin)).await.is_err() {
-            return group;
+            return Ok(group);
         }
         let group = v1::Group {
             cursor: stored.resume_cursor(|_| true).to_bytes().into(),
@@ -637,10 +634,10 @@ impl GroupRequestContext<'_> {
             subscribed_origins: lag_origins(&self.manager.catalog().state(), &stored).to_wire(),
             ..group
         };
-        match self.load_queue(&stored, group_record.shard.into()).await {
+        Ok(match self.load_queue(&stored, group_record.shard.into()).await {
             Ok(Some(queue_state)) => with_queue_details(group, &queue_state.queue, self.manager),
             _ => v1::Group { queue: group_record.stored_group.queue, ..group },
-        }
+        })
     }
 
     /// Returns a handle to the work queue. Fails if the group is missing, not a queue, or active in another region.

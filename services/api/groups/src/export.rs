@@ -149,8 +149,7 @@ async fn read_replica_rows(
     shard: ShardId,
     query: StateRowQuery,
 ) -> Result<Vec<StateRow>, ApiError> {
-    let rows = manager.reads().read_rows([shard], &query).await?.pop();
-    rows.map(|(_, rows)| rows).ok_or_else(|| manager.reads().shard_unreachable_error(shard))
+    manager.reads().read_replica(None, shard, &query).await?.into_complete(manager.reads())
 }
 
 /// Returns the queue's saved state for each stream that holds its dead letters, in stream order.

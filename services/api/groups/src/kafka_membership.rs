@@ -2,14 +2,13 @@
 
 use meridian_coordination::kafka::stored;
 use meridian_coordination::stored::GroupId;
-use meridian_reads::state_rows::{query_from_wire, rows_to_wire};
 use meridian_storage::StateRow;
 use meridian_types::{NodeId, ShardId};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 
 use crate::domain::{domain_of_group, earlier_logs, is_active_term};
 use crate::errors::{commit_error_to_api, home_unavailable_error};
-use crate::lookup::wait_until_commits_applied;
+use crate::lookup::{RowSource, wait_until_commits_applied};
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::Coordinator;
 use crate::tenant_fence::{check_serves_tenant, load_tenant_fences};
@@ -105,15 +104,8 @@ async fn read_mirrored_membership(
     node: NodeId,
     key: Vec<u8>,
 ) -> Result<v1::StoredKafkaMembership, ApiError> {
-    let (reads, query) =
-        (manager.reads(), v1::ReadKeptRequest { prefix: key.into(), limit: 1, ..Default::default() });
-    let mut shards = if node == reads.local_node().node {
-        rows_to_wire(reads.read_local_rows(vec![shard], query_from_wire(&query)).await?)
-    } else {
-        reads.peers().read_state_rows(node, &[shard], query).await.unwrap_or_default().shards
-    };
-    let row = shards.pop().ok_or_else(|| reads.shard_unreachable_error(shard))?.rows.pop();
-    Ok(stored::decode_membership(row.map(|row| StateRow { key: row.key, value: row.value }).as_ref()))
+    let rows = manager.scan_rows_of(RowSource { shard, node: Some(node) }, key).await?;
+    Ok(stored::decode_membership(rows.first()))
 }
 
 /// Reads a Kafka group's stored membership, after waiting until all of the coordinator's earlier writes are applied.

@@ -297,18 +297,21 @@ impl GroupManager {
         let other_records = self.other_candidate_shards(id);
         let rows = self.reads().read_rows(other_records.clone(), &group_row_query(id)).await?;
         let responding_shards: Vec<ShardId> = rows.iter().map(|(shard, _)| *shard).collect();
-        // A shard that has no replicas yet does not count as unreachable, because its region has only just been added.
-        let is_unreachable = |shard: &ShardId| {
-            !responding_shards.contains(shard)
-                && !self.region().readable_replicas(*shard).replica_set_members.is_empty()
-        };
+        let is_unreachable =
+            |shard: &ShardId| !responding_shards.contains(shard) && self.has_replicas(*shard);
         Ok((parse_group_records(rows).collect(), other_records.into_iter().find(is_unreachable)))
+    }
+
+    /// A shard that has no replicas yet does not count as unreachable, because its region has only just been added.
+    pub(crate) fn has_replicas(&self, shard: ShardId) -> bool {
+        !self.region().readable_replicas(shard).replica_set_members.is_empty()
     }
 
     /// Returns all rows of a shard whose keys start with `prefix`. Called by the group's coordinator.
     ///
     /// # Errors
-    /// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result.
+    /// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result. NOT_READY
+    /// if the replica's rows are incomplete.
     pub(crate) async fn scan_state_rows(
         &self,
         prefix: Vec<u8>,
@@ -325,7 +328,8 @@ impl GroupManager {
     ) -> BoxFuture<'_, Result<Vec<StateRow>, ApiError>> {
         let is_own_log = source.shard.origin == self.shard_host().local_origin();
         let node = source.node.or(is_own_log.then_some(self.reads().local_node().node));
-        scan_rows(self.reads(), node, source.shard, prefix).boxed()
+        async move { scan_rows(self.reads(), node, source.shard, prefix).await?.into_complete(self.reads()) }
+            .boxed()
     }
 
     /// Returns the group's record in one log.

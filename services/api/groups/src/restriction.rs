@@ -97,7 +97,13 @@ async fn read_marker(manager: &GroupManager, shard: ShardId) -> Result<u64, ApiE
         .is_some_and(|replica| replica.progress().applied_seq > Seq::ZERO)
         || manager.region().readable_replicas(shard).replica_set_members.contains(&manager.local_node().node);
     let pages = if has_replica {
-        manager.reads().read_local_rows(vec![shard], query).await?
+        let replicas = manager.reads().read_local_replicas(vec![shard], query).await?;
+        // An incomplete replica defers the purge that precedes the marker.
+        replicas
+            .into_iter()
+            .filter(|replica| replica.is_complete)
+            .map(|replica| (shard, replica.rows))
+            .collect()
     } else {
         Box::pin(manager.reads().read_rows(vec![shard], &query)).await?
     };

@@ -17,7 +17,7 @@ use crate::reads::ReadRouter;
 /// Timeout for finding a node that serves a shard. Elections and failovers finish within this time.
 pub const SHARD_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const CLIENT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The collected responses, and the shards that no reachable node serves.
 pub struct ShardQueryResponses<T> {

@@ -10,7 +10,7 @@ use meridian_types::{Cursor, Hlc, Lane, Offset, Origin, Partition, ShardId};
 use meridian_wire::ApiError;
 
 use crate::generations::ReadGeneration;
-use crate::log_ends::{extents_on, scan_rows_on};
+use crate::log_ends::{extents_on, scan_rows};
 use crate::read_source::{ReadSource, choose_read_source};
 use crate::reads::ReadRouter;
 
@@ -135,8 +135,8 @@ impl KnownBarriers {
         };
         let generation = ReadGeneration::current(reads, row.id);
         let extents = Box::pin(extents_on(reads, node, shard, row.id)).await?;
-        let rows =
-            Box::pin(scan_rows_on(reads, node, shard, BarrierRowKind::Barrier.stream_prefix(row.id))).await?;
+        let prefix = BarrierRowKind::Barrier.stream_prefix(row.id);
+        let rows = Box::pin(scan_rows(reads, Some(node), shard, prefix)).await?.rows;
         generation.check(reads)?;
         let mut has_changed = false;
         for barrier in rows.iter().filter_map(PartitionBarrier::from_row) {

@@ -16,7 +16,7 @@ use crate::extents::{StoredLaneExtent, extents_from_wire};
 use crate::generations::ReadGeneration;
 use crate::local_replicas::run_blocking;
 use crate::reads::ReadRouter;
-use crate::state_rows::StateRowQuery;
+use crate::state_rows::{ReplicaRows, StateRowQuery};
 
 /// The usual wait for a node that does not respond.
 pub const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -270,17 +270,17 @@ pub async fn stored_ends_on(
 /// Returns a shard's rows whose keys start with `prefix`, from exactly this node.
 ///
 /// # Errors
-/// SHARD_UNREACHABLE if the node does not serve the shard.
+/// SHARD_UNREACHABLE if the node does not serve the shard. NOT_READY if its rows are [incomplete](ReplicaRows::into_complete).
 pub async fn scan_rows_on(
     reads: &ReadRouter,
     node: NodeId,
     shard: ShardId,
     prefix: Vec<u8>,
 ) -> Result<Vec<StateRow>, ApiError> {
-    scan_rows(reads, Some(node), shard, prefix).await
+    scan_rows(reads, Some(node), shard, prefix).await?.into_complete(reads)
 }
 
-/// Like [`scan_rows_on`], but reads each page from any replica if `node` is `None`.
+/// Like [`scan_rows_on`], but accepts incomplete rows, and reads each page from any replica if `node` is `None`.
 ///
 /// # Errors
 /// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result.
@@ -289,22 +289,16 @@ pub async fn scan_rows(
     node: Option<NodeId>,
     shard: ShardId,
     prefix: Vec<u8>,
-) -> Result<Vec<StateRow>, ApiError> {
+) -> Result<ReplicaRows, ApiError> {
     let mut query = StateRowQuery { key_prefix: prefix, after_key: None, max_rows_per_shard: ROWS_PER_PAGE };
-    let mut rows = Vec::new();
+    let mut all = ReplicaRows { shard, rows: Vec::new(), is_complete: true };
     loop {
-        let mut response = match node {
-            Some(node) if node == reads.local_node().node => {
-                reads.read_local_rows(vec![shard], query.clone()).await?
-            }
-            Some(node) => reads.read_remote_rows(node, vec![shard], &query).await.unwrap_or_default().0,
-            None => Box::pin(reads.read_rows([shard], &query)).await?,
-        };
-        let (_, page) = response.pop().ok_or_else(|| reads.shard_unreachable_error(shard))?;
-        query.after_key = page.get(ROWS_PER_PAGE - 1).map(|row| row.key.to_vec());
-        rows.extend(page);
+        let page = reads.read_replica(node, shard, &query).await?;
+        query.after_key = page.rows.get(ROWS_PER_PAGE - 1).map(|row| row.key.to_vec());
+        all.rows.extend(page.rows);
+        all.is_complete &= page.is_complete;
         if query.after_key.is_none() {
-            return Ok(rows);
+            return Ok(all);
         }
     }
 }

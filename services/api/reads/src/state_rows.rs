@@ -6,10 +6,11 @@ use std::time::Duration;
 use futures::future::{join_all, try_join_all};
 use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
+use meridian_types::mutant::NodeMutant;
 use meridian_types::{NodeId, ShardId, StreamId};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 
-use crate::gather::{ShardQueryResponses, parse_unserved_shards};
+use crate::gather::{CLIENT_RETRY_DELAY, ShardQueryResponses, parse_unserved_shards};
 use crate::local_replicas::run_blocking;
 use crate::peers::PeerError;
 use crate::reads::ReadRouter;
@@ -42,6 +43,47 @@ impl StateRowQuery {
 
 pub type RowsByShard = Vec<(ShardId, Vec<StateRow>)>;
 
+/// Rows from one replica of a shard.
+#[derive(Debug)]
+pub struct ReplicaRows {
+    pub shard: ShardId,
+    pub rows: Vec<StateRow>,
+    /// False if the replica has skipped rows that their origin had replaced, and still lacks the replacements. Each row
+    /// then has a value that it once had, but the rows together may never have existed.
+    pub is_complete: bool,
+}
+
+impl ReplicaRows {
+    /// Returns the rows, for a caller that continues a group, a queue or a transaction from them.
+    ///
+    /// # Errors
+    /// NOT_READY if they are incomplete, and the origin can still send the rest.
+    pub fn into_complete(self, reads: &ReadRouter) -> Result<Vec<StateRow>, ApiError> {
+        let (catalog, shard) = (reads.catalog().state(), self.shard);
+        if self.is_complete
+            || shard.origin == reads.shard_host().local_origin()
+            || catalog.shard_has_ended(shard)
+            || NodeMutant::IncompleteStateUsed.is_enabled()
+        {
+            return Ok(self.rows);
+        }
+        let message = format!(
+            "region {} has an incomplete copy of the groups, queues and transactions of region {origin}, which discarded \
+             replaced state before it was mirrored (shard {}). Wait until `meridian lag` shows that the copy has caught \
+             up, or fail over to another region. If {origin} is lost, remove or restore it to continue with the \
+             incomplete copy, which can lose jobs and commits",
+            reads.local_node().region,
+            catalog.shard_name(shard),
+            origin = catalog.origin_name(shard.origin),
+        );
+        Err(ApiError::new(Reason::NotReady, message).with("shard", shard).retry_after(CLIENT_RETRY_DELAY))
+    }
+}
+
+fn without_completeness(replicas: Vec<ReplicaRows>) -> RowsByShard {
+    replicas.into_iter().map(|replica| (replica.shard, replica.rows)).collect()
+}
+
 impl ReadRouter {
     /// Reads rows from the given shards. Shards that no reachable node serves are omitted.
     pub async fn read_rows(
@@ -49,13 +91,41 @@ impl ReadRouter {
         shards: impl IntoIterator<Item = ShardId>,
         query: &StateRowQuery,
     ) -> Result<RowsByShard, ApiError> {
-        let query_local = |shards| self.read_local_rows(shards, query.clone());
-        let query_remote = |node, shards| self.read_remote_rows(node, shards, query);
+        self.read_any_replicas(shards, query).await.map(without_completeness)
+    }
+
+    /// Reads a page of rows from the replica on `node`, or from any replica.
+    ///
+    /// # Errors
+    /// SHARD_UNREACHABLE if the shard does not respond, which must not be mistaken for an empty result.
+    pub async fn read_replica(
+        &self,
+        node: Option<NodeId>,
+        shard: ShardId,
+        query: &StateRowQuery,
+    ) -> Result<ReplicaRows, ApiError> {
+        let mut replicas = match node {
+            Some(node) if node == self.local_node().node => {
+                self.read_local_replicas(vec![shard], query.clone()).await?
+            }
+            Some(node) => self.read_remote_replicas(node, vec![shard], query).await.unwrap_or_default().0,
+            None => Box::pin(self.read_any_replicas([shard], query)).await?,
+        };
+        replicas.pop().ok_or_else(|| self.shard_unreachable_error(shard))
+    }
+
+    async fn read_any_replicas(
+        &self,
+        shards: impl IntoIterator<Item = ShardId>,
+        query: &StateRowQuery,
+    ) -> Result<Vec<ReplicaRows>, ApiError> {
+        let query_local = |shards| self.read_local_replicas(shards, query.clone());
+        let query_remote = |node, shards| self.read_remote_replicas(node, shards, query);
         // Use a zero timeout, so as not to wait for shards that no node serves. Most such shards are mirrors of a
         // region that has never connected.
         let ShardQueryResponses { responses, .. } =
             self.gather_from_shards(shards, Duration::ZERO, query_local, query_remote).await?;
-        Ok(responses.concat())
+        Ok(responses.into_iter().flatten().collect())
     }
 
     /// Like [`ReadRouter::read_rows`], but asks each shard's leader, so that the rows include every change that this region
@@ -122,6 +192,16 @@ impl ReadRouter {
         shards: Vec<ShardId>,
         query: &StateRowQuery,
     ) -> Result<(RowsByShard, BTreeSet<ShardId>), PeerError> {
+        let (replicas, unserved_shards) = self.read_remote_replicas(node, shards, query).await?;
+        Ok((without_completeness(replicas), unserved_shards))
+    }
+
+    async fn read_remote_replicas(
+        &self,
+        node: NodeId,
+        shards: Vec<ShardId>,
+        query: &StateRowQuery,
+    ) -> Result<(Vec<ReplicaRows>, BTreeSet<ShardId>), PeerError> {
         // Send one request per shard, because the rows of several shards may not fit in one response.
         let fetch_shard_rows =
             |shard| async move { self.peers().read_state_rows(node, &[shard], query.to_request()).await };
@@ -129,11 +209,15 @@ impl ReadRouter {
         let parse_shard_rows = |rows: v1::KeptRows| {
             let shard = ShardId::try_from(rows.shard.as_ref()?).ok()?;
             let to_state_row = |row: v1::KeptRow| StateRow { key: row.key, value: row.value };
-            Some((shard, rows.rows.into_iter().map(to_state_row).collect()))
+            Some(ReplicaRows {
+                shard,
+                is_complete: !rows.incomplete,
+                rows: rows.rows.into_iter().map(to_state_row).collect(),
+            })
         };
         let unserved_shard_ids =
             responses.iter().flat_map(|response| parse_unserved_shards(&response.not_here)).collect();
-        let rows: RowsByShard =
+        let rows =
             responses.into_iter().flat_map(|response| response.shards).filter_map(parse_shard_rows).collect();
         Ok((rows, unserved_shard_ids))
     }
@@ -144,11 +228,22 @@ impl ReadRouter {
         shards: Vec<ShardId>,
         query: StateRowQuery,
     ) -> Result<RowsByShard, ApiError> {
+        self.read_local_replicas(shards, query).await.map(without_completeness)
+    }
+
+    /// Like [`ReadRouter::read_local_rows`], with each replica's completeness.
+    pub async fn read_local_replicas(
+        &self,
+        shards: Vec<ShardId>,
+        query: StateRowQuery,
+    ) -> Result<Vec<ReplicaRows>, ApiError> {
         let reader = self.shard_host().reader();
         run_blocking(move || {
             let read_shard_rows = |shard: ShardId| {
                 let StateRowQuery { key_prefix, after_key, max_rows_per_shard } = &query;
-                Ok((shard, reader.state_rows(shard, key_prefix, after_key.as_deref(), *max_rows_per_shard)?))
+                let read = || reader.state_rows(shard, key_prefix, after_key.as_deref(), *max_rows_per_shard);
+                let (rows, is_complete) = reader.with_state_completeness(shard, read)?;
+                Ok(ReplicaRows { shard, rows, is_complete })
             };
             shards.into_iter().map(read_shard_rows).collect()
         })
@@ -156,9 +251,10 @@ impl ReadRouter {
     }
 }
 
-pub fn rows_to_wire(rows: RowsByShard) -> Vec<v1::KeptRows> {
+pub fn rows_to_wire(rows: Vec<ReplicaRows>) -> Vec<v1::KeptRows> {
     let row_to_wire = |StateRow { key, value }: StateRow| v1::KeptRow { key, value };
-    let to_wire = |(shard, rows): (ShardId, Vec<StateRow>)| v1::KeptRows {
+    let to_wire = |ReplicaRows { shard, rows, is_complete }| v1::KeptRows {
+        incomplete: !is_complete,
         shard: Some(shard.into()),
         rows: rows.into_iter().map(row_to_wire).collect(),
     };

@@ -76,7 +76,7 @@ pub(crate) async fn find_skipped_divergence(
     let Some(offset) = result?.filter(|offset| *offset < skipped_end) else { return Ok(None) };
     // A mirror receives the fence only after its rewind, and so after the repair has published its events again.
     let key = BarrierRowKind::EraFence.key(lane.stream, catalog.fence_era_of(lane));
-    let fences = scan_rows(reads, None, shard, key).await?;
+    let fences = scan_rows(reads, None, shard, key).await?.rows;
     if fences.is_empty() { Err(TierError::StaleHistory(lane, tier.end)) } else { Ok(Some(offset)) }
 }
 

@@ -187,6 +187,8 @@ pub enum NodeMutant {
     FilterFailureHidden,
     /// A work queue that is restored from its persisted state forgets the jobs that wait for their delivery time.
     ScheduledJobsForgotten,
+    /// A failover continues from a mirror that has skipped state rows, and has not received their replacements.
+    IncompleteStateUsed,
 }
 
 impl NodeMutant {

@@ -132,6 +132,10 @@ impl CheckpointRepair {
                 continue;
             }
             index.mark_compacted_lanes(shard, &mut run)?;
+            // The source may have sent state rows that only this replica has replaced.
+            run.mark_state_replaced_at(
+                live_row_seqs.last().copied().unwrap_or_default().max(index.state_complete_at(shard)?),
+            );
             let (first_seq, last_seq) = (run.first_seq(), run.last_seq());
             let run = run.narrow_to_missing_frames(first_seq, |stream, partition| {
                 let state = index.lane_state(Lane { stream, partition, origin: shard.origin });

@@ -219,6 +219,27 @@ impl LogReader {
         Ok(self.index.state_rows(shard, prefix, after, limit)?)
     }
 
+    /// See [`Index::state_complete_at`].
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn state_complete_at(&self, shard: ShardId) -> Result<Seq, ReadError> {
+        Ok(self.index.state_complete_at(shard)?)
+    }
+
+    /// Calls `read`, and returns whether the shard's state rows were [complete](Index::state_complete_at) throughout.
+    ///
+    /// # Errors
+    /// Fails if `read` fails, or the index cannot be read.
+    pub fn with_state_completeness<T>(
+        &self,
+        shard: ShardId,
+        read: impl FnOnce() -> Result<T, ReadError>,
+    ) -> Result<(T, bool), ReadError> {
+        let applied_seq = self.index.last_applied_frame(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
+        Ok((read()?, self.index.state_complete_at(shard)? <= applied_seq))
+    }
+
     /// See [`Index::state_rows_superseded_since`].
     ///
     /// # Errors

@@ -5,6 +5,9 @@
 //! the log, learn where each lane ends, and recognise retries. Each node creates its own checkpoints, so two replicas
 //! may have dropped different runs. Digests therefore exclude checkpoints.
 //!
+//! If the run has frames of state rows, the header's `stream` is the seq of the last frame that replaces one of their
+//! rows, and its `partition` is the number of frames after the last of them. Releases before 0.4.0 write zeros in both.
+//!
 //! The payload is little endian: version u8 ‖ count u32 ‖ count × lane ‖ count u32 ‖ count × producer, where
 //!
 //! ```text
@@ -114,16 +117,39 @@ pub struct DroppedFrameRun {
     lanes: BTreeMap<(StreamId, Partition), DroppedLaneSummary>,
     /// Each producer's recent batches among the dropped frames, kept to deduplicate retries.
     producers: BTreeMap<ProducerKey, ProducerState>,
+    /// The last dropped frame of state rows, or zero. It may be an upper bound.
+    last_state_seq: Seq,
+    state_replaced_at: Seq,
 }
 
 impl DroppedFrameRun {
     /// Creates a run of dropped frames that contains only the frame with `header`. `timestamp` is the highest timestamp
     /// of that frame's events.
     pub fn new(header: &FrameHeader, timestamp: Timestamp) -> Self {
-        let (lanes, producers) = Default::default();
-        let mut run = Self { first_seq: header.seq, last_header: *header, lanes, producers };
-        run.add_to_lane_summary(header, timestamp);
+        let (lanes, producers, last_state_seq, state_replaced_at) = Default::default();
+        let mut run = Self {
+            first_seq: header.seq,
+            last_header: *header,
+            lanes,
+            producers,
+            last_state_seq,
+            state_replaced_at,
+        };
+        run.summarise(header, timestamp);
         run
+    }
+
+    /// Records that the frames up to `seq` replace the run's state rows, if it has any.
+    pub fn mark_state_replaced_at(&mut self, seq: Seq) {
+        if self.last_state_seq > Seq::ZERO {
+            self.state_replaced_at = self.state_replaced_at.max(seq);
+        }
+    }
+
+    /// Returns the last frame that replaces a state row of the run, or zero. A replica that skips the run has
+    /// incomplete state rows until it has applied that frame.
+    pub fn state_replaced_at(&self) -> Seq {
+        self.state_replaced_at
     }
 
     /// Creates a run of one frame whose events log compaction has removed.
@@ -167,7 +193,19 @@ impl DroppedFrameRun {
         if header.last_seq() < header.seq {
             return Err("the checkpoint is corrupt: its last sequence number is lower than its first");
         }
-        Ok(Self { first_seq: header.seq, last_header: header, lanes, producers })
+        let state_replaced_at = Seq(header.stream.0);
+        let last_state_seq = match state_replaced_at {
+            Seq::ZERO => Seq::ZERO,
+            _ => Seq(header.last_seq().0.saturating_sub(header.partition.0.into())),
+        };
+        Ok(Self {
+            first_seq: header.seq,
+            last_header: header,
+            lanes,
+            producers,
+            last_state_seq,
+            state_replaced_at,
+        })
     }
 
     /// Returns the seq of the first dropped frame.
@@ -227,7 +265,7 @@ impl DroppedFrameRun {
     /// Extends this run of deleted frames with the frame that follows it in the log.
     pub fn add(&mut self, header: &FrameHeader, timestamp: Timestamp) {
         debug_assert_eq!(header.seq, self.last_seq().next(), "a run has no gap");
-        self.add_to_lane_summary(header, timestamp);
+        self.summarise(header, timestamp);
         self.last_header = *header;
     }
 
@@ -245,6 +283,8 @@ impl DroppedFrameRun {
             added.batches.iter().for_each(|batch| self.record_producer_batch(*producer, added.epoch, *batch));
         }
         self.last_header = next_run.last_header;
+        self.last_state_seq = self.last_state_seq.max(next_run.last_state_seq);
+        self.state_replaced_at = self.state_replaced_at.max(next_run.state_replaced_at);
         true
     }
 
@@ -262,6 +302,9 @@ impl DroppedFrameRun {
                 retained_start(*stream, *partition).unwrap_or(lane.deleted_end).min(lane.deleted_end);
         }
         let first_seq = self.first_seq;
+        if self.last_state_seq < first_seq {
+            (self.last_state_seq, self.state_replaced_at) = Default::default();
+        }
         self.producers.retain(|_, state| {
             state.batches.retain(|batch| batch.seq >= first_seq);
             !state.batches.is_empty()
@@ -307,12 +350,16 @@ impl DroppedFrameRun {
                 payload.put_u64_le(batch.hlc.0);
             }
         }
+        let frames_after_state = match self.state_replaced_at {
+            Seq::ZERO => 0,
+            _ => u32::try_from(self.last_seq().0 - self.last_state_seq.0).unwrap_or(u32::MAX),
+        };
         let header_fields = FrameHeader {
             kind: FrameKind::Checkpoint,
             seq: self.first_seq,
             tenant: TenantId(0),
-            stream: StreamId(0),
-            partition: Partition(0),
+            stream: StreamId(self.state_replaced_at.0),
+            partition: Partition(frames_after_state),
             base_offset: Offset(self.last_seq().0),
             event_count: 0,
             extension: Default::default(),
@@ -332,7 +379,10 @@ impl DroppedFrameRun {
         *last_seqs.select_nth_unstable(excess_producers).1
     }
 
-    fn add_to_lane_summary(&mut self, header: &FrameHeader, timestamp: Timestamp) {
+    fn summarise(&mut self, header: &FrameHeader, timestamp: Timestamp) {
+        if header.kind == FrameKind::CursorCommit {
+            self.last_state_seq = header.seq;
+        }
         if header.kind != FrameKind::Events {
             return;
         }

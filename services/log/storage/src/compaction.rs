@@ -137,6 +137,7 @@ impl FileCompactionPlan {
             let (mut compaction, mut trimmed_lanes) = (ShardCompactionPlan::default(), BTreeSet::new());
             let held_after = LazyCell::new(|| state_held_after(shard));
             for (header, location) in frames.into_values() {
+                let mut state_replaced_at = None;
                 let is_live = match header.kind {
                     FrameKind::Events => {
                         let lane = header.stored_lane();
@@ -152,10 +153,10 @@ impl FileCompactionPlan {
                     // Keep a frame of state rows while any of its rows is live. Keep an unreadable one until it is
                     // repaired.
                     FrameKind::CursorCommit => {
-                        let frame = volume.read_expected_frame(location, shard, header.seq);
-                        invariants::must_retain_frame(
-                            frame.map_or(Ok(true), |frame| index.has_live_state_rows(&frame))?,
-                        )
+                        if let Ok(frame) = volume.read_expected_frame(location, shard, header.seq) {
+                            state_replaced_at = index.state_rows_replaced_at(&frame)?;
+                        }
+                        invariants::must_retain_frame(state_replaced_at.is_none())
                     }
                     _ => false,
                 };
@@ -164,7 +165,9 @@ impl FileCompactionPlan {
                 if is_live || is_held {
                     compaction.live_frames.push_back((header, location));
                 } else {
-                    compaction.push_dropped_frame_run(summarise_dropped_frame(&header, location, volume)?);
+                    let mut run = summarise_dropped_frame(&header, location, volume)?;
+                    run.mark_state_replaced_at(state_replaced_at.unwrap_or_default());
+                    compaction.push_dropped_frame_run(run);
                     if header.kind == FrameKind::Events {
                         trimmed_lanes.insert(header.stored_lane());
                     }

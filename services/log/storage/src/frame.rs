@@ -263,7 +263,7 @@ pub struct FrameHeader {
     pub hlc: Hlc,
     /// Tenant that owns the stream; 0 if the frame belongs to no stream.
     pub tenant: TenantId,
-    /// The frame's stream, or 0 if it belongs to no stream.
+    /// The frame's stream, or 0 if it belongs to no stream. A [checkpoint](crate::checkpoint) stores other data here.
     pub stream: StreamId,
     /// The partition of the [stored lane](meridian_types::generation).
     pub partition: Partition,

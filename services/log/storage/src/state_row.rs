@@ -16,7 +16,7 @@ const STATE_ROWS_PAYLOAD_VERSION: u8 = 1;
 pub const MAX_STATE_ROWS_PER_FRAME: usize = u16::MAX as usize;
 pub const MAX_STATE_KEY_BYTES: usize = 1024;
 /// Key of the row that [`StateRow::purge_marker`] creates. No other key starts with this byte.
-const PURGE_MARKER_KEY: &[u8] = &[u8::MAX];
+pub(crate) const PURGE_MARKER_KEY: &[u8] = &[u8::MAX];
 
 /// A key-value pair of replicated state, stored in a shard's log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -377,7 +377,8 @@ async fn refill_and_lead(
             for marker in adopted {
                 append_marker(&refill, &host.reader(), marker).await?;
             }
-            refill.pad_to(used_seq).await?;
+            // If the frames that replace skipped state rows are lost, the replicas must stop waiting for them.
+            refill.pad_to(used_seq.max(host.reader().state_complete_at(shard)?)).await?;
         }
     }
     replica.refill(epoch, RefillStep::Finish).await.map_err(RefillFailure::Replica)?;

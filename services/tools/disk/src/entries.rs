@@ -2,6 +2,7 @@
 //! truncated later.
 
 use clap::Args;
+use meridian_storage::FrameKind;
 use meridian_terminal::colour::Severity;
 use meridian_terminal::exit::{CommandExitCode, CommandFailure, CommandOutcome};
 use meridian_terminal::output::TextPage;
@@ -198,8 +199,8 @@ fn entry_to_json(entry: &ScannedEntry, names: &RegionAndStreamNames) -> Value {
             "epoch": header.log_epoch,
             "kind": format!("{:?}", header.kind).to_lowercase(),
             "time_ms": header.hlc.time(),
-            "stream": header.stream,
-            "partition": header.lane().partition,
+            "stream": if header.kind == FrameKind::Checkpoint { 0 } else { header.stream.0 },
+            "partition": if header.kind == FrameKind::Checkpoint { 0 } else { header.lane().partition.0 },
             "offset": header.base_offset,
             "events": header.event_count,
             "at": location.byte_offset,

@@ -12,7 +12,7 @@ use meridian_groups::transactions::journal::{is_excluded, needed_lane_ends};
 use meridian_metadata::catalog::{Catalog, StreamRow};
 use meridian_reads::extents::StoredLaneExtent;
 use meridian_reads::lane_index::query_local_lane_index;
-use meridian_reads::log_ends::{RegionLogEnds, extents_on, scan_rows_on, wait_for_replicas};
+use meridian_reads::log_ends::{RegionLogEnds, extents_on, scan_rows, scan_rows_on, wait_for_replicas};
 use meridian_types::home::StreamHome;
 use meridian_types::mutant::NodeMutant;
 use meridian_types::{Cursor, Lane, NodeId, Origin, RegionId, Seq, ShardId, StreamId, TenantId};
@@ -61,14 +61,20 @@ pub(super) async fn find_forced_cut(
     }
     let replicas = catch_up(admin, origin, &shards, needs_quorum).await;
     let mut logs = MirroredLogs { admin, catalog, tenant, origin, replicas };
-    let rows = logs.rows(journal_shard(admin, origin, tenant), journal_key_prefix(tenant)).await?;
-    let mut journal = CommitJournal::from_rows(tenant, &rows);
-    if !needs_quorum && !rows.is_empty() {
+    let (shard, prefix, mut rows) =
+        (journal_shard(admin, origin, tenant), journal_key_prefix(tenant), Vec::new());
+    if needs_quorum {
+        rows = logs.rows(shard, prefix).await?;
+    } else if let Some((&shard, &node)) = shard.and_then(|shard| logs.replicas.get_key_value(&shard))
+        // Without a quorum, the cut may exclude any commit, so it can rely on an incomplete replica that has none.
+        && !Box::pin(scan_rows(admin.reads(), Some(node), shard, prefix)).await?.rows.is_empty()
+    {
         return Err(ApiError::new(
             Reason::NotReady,
             "the tenant's first commits arrived during the move, so it must ask the regions again",
         ));
     }
+    let mut journal = CommitJournal::from_rows(tenant, &rows);
 
     // Streams that do not move count too, so that moving them later keeps the same transactions.
     let moving: BTreeSet<StreamId> = streams.iter().map(|(row, _)| row.id).collect();

@@ -81,7 +81,7 @@ async fn committed_ends(
     {
         return Err(shard);
     }
-    let journal = CommitJournal::from_rows(tenant, &rows.unwrap_or_default());
+    let journal = CommitJournal::from_rows(tenant, &rows.map(|replica| replica.rows).unwrap_or_default());
     let pending: Vec<_> =
         journal.pending().flat_map(|commit| written_parts(&commit.record)).cloned().collect();
     let mut ends = Vec::new();

@@ -317,6 +317,8 @@ impl GroupRequestContext<'_> {
             match (response.status(), response.handover) {
                 (Status::Offered, Some(offer)) if request.mirrored_offer.is_none() => {
                     let source = self.replica_with(offer).await?;
+                    // The active region must keep the group unless this region can read all of it.
+                    self.manager.read_group_record(&self.id, source).await?;
                     if !has_keys_of_group(self.manager, &self.id, source).await.unwrap_or(false) {
                         return Err(Obstacle::NotMirrored);
                     }

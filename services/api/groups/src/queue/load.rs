@@ -54,15 +54,10 @@ impl RowPager {
             after_key: self.last_key.take(),
             max_rows_per_shard: ROWS_PER_PAGE,
         };
-        let pages = if shard.origin == manager.shard_host().local_origin() {
-            manager.reads().read_local_rows(vec![shard], query).await?
-        } else {
-            manager.reads().read_rows([shard], &query).await?
-        };
-        if pages.is_empty() {
-            return Err(manager.reads().shard_unreachable_error(shard));
-        }
-        let rows: Vec<StateRow> = pages.into_iter().flat_map(|(_, rows)| rows).collect();
+        let (reads, is_own_log) = (manager.reads(), shard.origin == manager.shard_host().local_origin());
+        let node = is_own_log.then_some(reads.local_node().node);
+        // A queue's position could otherwise be past jobs whose rows were skipped.
+        let rows = reads.read_replica(node, shard, &query).await?.into_complete(reads)?;
         self.is_done = rows.len() < ROWS_PER_PAGE;
         self.last_key = rows.last().map(|row| row.key.to_vec());
         Ok(Some(rows))
@@ -72,7 +67,7 @@ impl RowPager {
 /// Restores a queue from a shard's log.
 ///
 /// # Errors
-/// SHARD_UNREACHABLE if the log cannot be read. OVERLOADED if there is not enough memory for the queue.
+/// SHARD_UNREACHABLE if the log cannot be read. NOT_READY if its rows are incomplete. OVERLOADED if there is not enough memory for the queue.
 pub(crate) async fn load_queue_from_log(
     manager: &GroupManager,
     initial_state: (QueueSettings, u64, Cursor),

@@ -310,7 +310,9 @@ impl<'a> FrameApplier<'a> {
         } = self;
         transactions.write(&mut batch);
         let now = last_applied_frame.hlc.time();
-        let mut dead_bytes = state_rows.write(kv, shard, (first_seq, &locations), now, &mut batch)?;
+        let mut incomplete_state = cache.incomplete_state(kv, shard)?;
+        let mut dead_bytes =
+            state_rows.write(kv, (shard, &mut incomplete_state), (first_seq, &locations), now, &mut batch)?;
         for location in deleted_frames {
             *dead_bytes.entry(location.file_number).or_default() += u64::from(location.len);
         }
@@ -351,7 +353,7 @@ impl<'a> FrameApplier<'a> {
         }
         let lanes = lanes.into_iter().map(|(lane, run)| (lane, run.state));
         let usage = usage.into_iter().map(|((tenant, stream), usage)| ((tenant, stream, shard), usage));
-        cache.update((shard, last_applied_frame), lanes, producers, usage);
+        cache.update((shard, last_applied_frame, incomplete_state), lanes, producers, usage);
         Ok(dead_bytes)
     }
 }

@@ -43,6 +43,7 @@ impl Index {
             keys::IDEMPOTENCY_KEY_TAG,
             keys::KEY_PAGE_TAG,
             keys::SUPERSEDED_ROWS_TAG,
+            keys::INCOMPLETE_STATE_TAG,
         ] {
             self.delete_prefix(Family::Cursors, &shard_row_key(tag, shard, &[]))?;
         }

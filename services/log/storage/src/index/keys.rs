@@ -112,6 +112,9 @@ pub const PURGE_TAG: u8 = 23;
 /// First key byte of the count of a shard's held frames in a volume file, in the `cursors` column family.
 pub const HELD_FRAMES_TAG: u8 = 24;
 
+/// First key byte of the note that a shard's state rows are incomplete, in the `cursors` column family.
+pub const INCOMPLETE_STATE_TAG: u8 = 25;
+
 /// The key under which the index's format version is stored, in [`Family::Default`].
 pub const FORMAT_VERSION_KEY: &[u8] = b"format";
 

@@ -22,6 +22,7 @@ mod deletion_log;
 mod erase;
 mod error;
 mod held_frames;
+mod incomplete_state;
 pub mod key_page;
 mod key_queries;
 mod key_rows;

@@ -5,6 +5,7 @@ use std::hash::Hash;
 
 use meridian_types::{Lane, ProducerId, ShardId, StreamId, TenantId};
 
+use super::incomplete_state::IncompleteState;
 use super::rows::{IndexRow, LaneRow, read_row};
 use super::{IndexError, KeyValueStore, LaneState, LastAppliedFrame, ProducerState, UsageRow, keys};
 
@@ -16,6 +17,7 @@ const MAX_CACHED_ROWS: usize = 128;
 #[derive(Default)]
 pub(super) struct RowCache {
     last_applied_frames: HashMap<ShardId, LastAppliedFrame>,
+    incomplete_states: HashMap<ShardId, IncompleteState>,
     lanes: HashMap<Lane, LaneState>,
     producers: HashMap<(Lane, ProducerId), ProducerState>,
     usage: HashMap<(TenantId, StreamId, ShardId), UsageRow>,
@@ -28,6 +30,16 @@ impl RowCache {
         shard: ShardId,
     ) -> Result<Option<LastAppliedFrame>, IndexError> {
         read_through_cache(&self.last_applied_frames, &shard, || read_stored_row(kv, &keys::shard_key(shard)))
+    }
+
+    pub fn incomplete_state(
+        &self,
+        kv: &dyn KeyValueStore,
+        shard: ShardId,
+    ) -> Result<IncompleteState, IndexError> {
+        self.incomplete_states
+            .get(&shard)
+            .map_or_else(|| IncompleteState::read(kv, shard), |state| Ok(*state))
     }
 
     pub fn lane_state(&self, kv: &dyn KeyValueStore, lane: Lane) -> Result<Option<LaneState>, IndexError> {
@@ -55,12 +67,13 @@ impl RowCache {
     /// Caches rows that were just written.
     pub fn update(
         &mut self,
-        mark: (ShardId, LastAppliedFrame),
+        (shard, mark, incomplete_state): (ShardId, LastAppliedFrame, IncompleteState),
         lanes: impl IntoIterator<Item = (Lane, LaneState)>,
         producers: impl IntoIterator<Item = ((Lane, ProducerId), ProducerState)>,
         usage: impl IntoIterator<Item = ((TenantId, StreamId, ShardId), UsageRow)>,
     ) {
-        insert_into_cache(&mut self.last_applied_frames, [mark]);
+        insert_into_cache(&mut self.last_applied_frames, [(shard, mark)]);
+        insert_into_cache(&mut self.incomplete_states, [(shard, incomplete_state)]);
         insert_into_cache(&mut self.lanes, lanes);
         insert_into_cache(&mut self.producers, producers);
         insert_into_cache(&mut self.usage, usage);

@@ -1,8 +1,9 @@
 //! Queries the state rows ([`crate::state_row`]) in the index.
 
 use bytes::Bytes;
-use meridian_types::{ShardId, Timestamp};
+use meridian_types::{Seq, ShardId, Timestamp};
 
+use super::incomplete_state::IncompleteState;
 use super::key_page::KeyPage;
 use super::key_rows::page_key;
 use super::keys::Family;
@@ -10,7 +11,7 @@ use super::state_rows::{SEQ_PREFIX_BYTES, split_seq_and_value, state_row_key};
 use super::superseded_rows::superseded_since;
 use super::{Index, IndexError, KeyRange, ScanDirection};
 use crate::Frame;
-use crate::state_row::StateRow;
+use crate::state_row::{PURGE_MARKER_KEY, StateRow};
 
 impl Index {
     /// Returns up to `limit` state rows of a shard whose keys start with `prefix`, in key order, starting after
@@ -53,23 +54,46 @@ impl Index {
         superseded_since(&*self.kv, shard)
     }
 
-    /// Returns whether any state row that `frame` wrote has not been overwritten since. Also true if the payload cannot
-    /// be decoded.
-    pub(crate) fn has_live_state_rows(&self, frame: &Frame) -> Result<bool, IndexError> {
-        let shard = frame.header.shard_id();
-        let Some(rows) = StateRow::decode_all(&frame.payload) else { return Ok(true) };
+    /// Returns the last frame that replaces a state row which this replica has skipped, or zero. The replica's state rows
+    /// are incomplete until it has applied that frame.
+    ///
+    /// # Errors
+    /// Fails if the index cannot be read.
+    pub fn state_complete_at(&self, shard: ShardId) -> Result<Seq, IndexError> {
+        Ok(IncompleteState::read(&*self.kv, shard)?.complete_at)
+    }
+
+    /// Returns the last frame that has replaced or purged a state row of `frame`, which is zero if it has only key pages.
+    /// Returns `None` if one of its rows is live, or its payload cannot be decoded.
+    pub(crate) fn state_rows_replaced_at(&self, frame: &Frame) -> Result<Option<Seq>, IndexError> {
+        let (shard, mut replaced_at) = (frame.header.shard_id(), Seq::ZERO);
+        let Some(rows) = StateRow::decode_all(&frame.payload) else { return Ok(None) };
+        let last_write = |full_key: Vec<u8>| -> Result<Option<Seq>, IndexError> {
+            let value = self.kv.get(Family::Cursors, &full_key)?;
+            value.map(|value| Ok(split_seq_and_value(&full_key, &value)?.0)).transpose()
+        };
         for row in rows {
-            let full_key = match KeyPage::from_row(&row) {
+            let page = KeyPage::from_row(&row);
+            let seq = last_write(match &page {
                 Some(page) => page_key(shard, page.lane, page.number),
                 None => state_row_key(shard, &row.key),
-            };
-            if let Some(value) = self.kv.get(Family::Cursors, &full_key)?
-                && split_seq_and_value(&full_key, &value)?.0 == frame.header.seq
-            {
-                return Ok(true);
+            })?;
+            match seq {
+                Some(seq) if seq == frame.header.seq => return Ok(None),
+                _ if page.is_some() => {}
+                Some(seq) => replaced_at = replaced_at.max(seq),
+                None => {
+                    let purge_seq = last_write(state_row_key(shard, PURGE_MARKER_KEY))?;
+                    replaced_at = replaced_at.max(purge_seq.unwrap_or_default());
+                }
             }
         }
-        Ok(false)
+        Ok(Some(replaced_at))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn has_live_state_rows(&self, frame: &Frame) -> Result<bool, IndexError> {
+        Ok(self.state_rows_replaced_at(frame)?.is_none())
     }
 }
 
@@ -275,5 +299,51 @@ mod tests {
         assert_eq!(stored_rows(&replica_index).len(), 3, "the replica skipped the deletion");
         apply(&replica_index, &log[2..]);
         assert_eq!(stored_rows(&replica_index), expected_rows);
+    }
+
+    fn skip(index: &Index, frame: &Frame, replaced_at: Seq) {
+        let mut run = DroppedFrameRun::new(&frame.header, Timestamp(0));
+        run.mark_state_replaced_at(replaced_at);
+        index.skip_dropped_frames(SHARD, &run, fake_location_of(frame)).unwrap();
+    }
+
+    #[test]
+    fn replica_defers_a_purge_until_the_skipped_rows_are_replaced() {
+        let log = build_log(&[
+            &[row("deleted", "1"), row("kept", "1")],
+            &[row("kept", "1")],
+            &[StateRow::purge_marker(Seq(1))],
+            &[row("kept", "2")],
+        ]);
+        let origin = new_index();
+        apply(&origin, &log);
+        let replaced_at: Vec<_> =
+            log.iter().map(|frame| origin.state_rows_replaced_at(frame).unwrap()).collect();
+        assert_eq!(replaced_at, [Some(Seq(4)), Some(Seq(4)), None, None]);
+
+        // An earlier release drops the last frame without saying what has replaced it.
+        for is_last_frame_skipped in [false, true] {
+            let replica = new_index();
+            apply(&replica, &log[..1]);
+            skip(&replica, &log[1], Seq(4));
+            apply(&replica, &log[2..3]);
+            let replica = Index::open(replica.kv.clone()).unwrap();
+            assert_eq!(replica.state_complete_at(SHARD).unwrap(), Seq(4));
+            assert_eq!(stored_rows(&replica), [row("deleted", "1"), row("kept", "1")]);
+            if is_last_frame_skipped {
+                skip(&replica, &log[3], Seq::ZERO);
+                assert!(stored_rows(&replica).is_empty());
+            } else {
+                apply(&replica, &log[3..]);
+                assert_eq!(stored_rows(&replica), [row("kept", "2")]);
+            }
+        }
+    }
+
+    #[test]
+    fn purged_row_is_replaced_by_the_marker() {
+        let (log, index) = (build_log(&[&[row("key", "1")], &[StateRow::purge_marker(Seq(1))]]), new_index());
+        apply(&index, &log);
+        assert_eq!(index.state_rows_replaced_at(&log[0]).unwrap(), Some(Seq(2)));
     }
 }

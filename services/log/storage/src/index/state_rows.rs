@@ -8,15 +8,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use meridian_types::{Seq, ShardId, Timestamp};
 
+use super::incomplete_state::IncompleteState;
 use super::key_page::KeyPage;
 use super::key_rows::{StoredKeyPage, write_key_pages};
 use super::keys::{self, Family};
 use super::rows::find_locations_row;
 use super::superseded_rows::RowRemovals;
 use super::{IndexError, KeyRange, KeyValueStore, KvBatch, RowError, ScanDirection};
-use crate::FrameLocation;
 use crate::partition_barrier::BarrierRowKind;
 use crate::state_row::StateRow;
+use crate::{DroppedFrameRun, FrameLocation};
 
 /// Length of the seq that precedes each stored value.
 pub(super) const SEQ_PREFIX_BYTES: usize = 8;
@@ -32,9 +33,16 @@ pub(super) struct StateRowUpdates {
     /// The bytes of state rows that have been overwritten, keyed by the seq of the frame that first wrote them.
     overwritten_bytes_by_seq: BTreeMap<Seq, u64>,
     removals: RowRemovals,
+    /// The last frame that replaces a row of the skipped frames, or zero.
+    skipped_rows_replaced_at: Seq,
 }
 
 impl StateRowUpdates {
+    /// Returns the changes of skipping `run`.
+    pub fn for_skipped_frames(run: &DroppedFrameRun) -> Self {
+        Self { skipped_rows_replaced_at: run.state_replaced_at(), ..Self::default() }
+    }
+
     /// Adds the state rows in a frame's payload. A payload that this release cannot decode is ignored.
     pub fn add(&mut self, seq: Seq, payload: &Bytes) {
         for row in StateRow::decode_all(payload).into_iter().flatten() {
@@ -63,13 +71,22 @@ impl StateRowUpdates {
     pub fn write(
         self,
         kv: &dyn KeyValueStore,
-        shard: ShardId,
+        (shard, incomplete_state): (ShardId, &mut IncompleteState),
         (first_seq, locations): (Seq, &[FrameLocation]),
         now: Timestamp,
         batch: &mut KvBatch,
     ) -> Result<BTreeMap<u64, u64>, IndexError> {
-        let Self { mut rows, key_pages, mut overwritten_bytes_by_seq, mut removals } = self;
-        let purge_through_seq = removals.purge_through_seq;
+        let Self {
+            mut rows,
+            key_pages,
+            mut overwritten_bytes_by_seq,
+            mut removals,
+            skipped_rows_replaced_at,
+        } = self;
+        let applied_seq = Seq(first_seq.0 + locations.len() as u64).prev();
+        let changes = (removals.purge_through_seq, skipped_rows_replaced_at);
+        let purge_through_seq = incomplete_state.advance(shard, applied_seq, changes, batch);
+        removals.purge_through_seq = purge_through_seq;
         write_key_pages(kv, shard, key_pages, &mut overwritten_bytes_by_seq, batch)?;
         if purge_through_seq > Seq::ZERO {
             purge_state_rows(

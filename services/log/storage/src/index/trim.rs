@@ -12,6 +12,7 @@ use super::deletion_log::{DeletionLog, LaneDeletion};
 use super::keys::{self, FORMAT_VERSION_WITH_COMPACTION, FORMAT_VERSION_WITH_LOG_COMPACTION, Family};
 use super::log_compaction::LaneEdits;
 use super::rows::{FrameLocationsRow, IndexRow, LaneFramesRow, LaneRow, MAX_FRAMES_PER_ROW, TimeIndexRow};
+use super::state_rows::StateRowUpdates;
 use super::typed::{frames_in_row, lock_stripe_index};
 use super::{
     Index, IndexError, KeyRange, KvBatch, LaneState, LastAppliedFrame, ProducerState, ScanDirection,
@@ -452,6 +453,14 @@ impl Index {
         let DroppedFrameRunEnd { seq, log_epoch, hlc, chain_hash } = run.end();
         let applied_mark = LastAppliedFrame { seq, log_epoch, hlc, chain_hash };
         batch.put(LastAppliedFrame::COLUMN_FAMILY, keys::shard_key(shard), applied_mark.encode());
+        let dead_bytes = StateRowUpdates::for_skipped_frames(run).write(
+            &*self.kv,
+            (shard, &mut cache.incomplete_state(&*self.kv, shard)?),
+            (seq.next(), &[]),
+            hlc.time(),
+            &mut batch,
+        )?;
+        self.add_dead_bytes(dead_bytes, hlc.time(), &mut batch);
         cache.clear();
         self.kv.write(batch)?;
         let lanes =

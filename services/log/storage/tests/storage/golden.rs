@@ -8,13 +8,16 @@ use std::sync::Arc;
 
 use crate::common::{VOLUME_SECRET, VolumeModel, formatted_disk, header_fields, shard};
 use bytes::Bytes;
-use meridian_storage::index::RecentProducerBatch;
+use meridian_storage::index::keys::{Family, SUPERSEDED_ROWS_TAG};
+use meridian_storage::index::{
+    FrameIndexUpdate, Index, KeyRange, KeyValueStore, MemoryKeyValueStore, RecentProducerBatch, ScanDirection,
+};
 use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
 use meridian_storage::volume::{FileHeader, ReleasedFiles, volume_file_name};
 use meridian_storage::{
     ChainHash, CopySource, Disk, DiskIdentity, DroppedFrameRun, EpochPromise, Frame, FrameHeader, FrameKind,
-    SavedTailStore, SimDisk, Volume, VolumeConfig, VolumeEntry,
+    FrameLocation, SavedTailStore, SimDisk, StateRow, Volume, VolumeConfig, VolumeEntry,
 };
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId,
@@ -152,6 +155,63 @@ fn compacted_checkpoint_encoding_is_stable() {
     assert_eq!(
         [lane.start_offset, lane.deleted_end, lane.end_offset],
         [next.base_offset, next.base_offset, next.next_offset()]
+    );
+}
+
+#[test]
+fn checkpoint_of_state_rows_encoding_is_stable() {
+    let header = sample_frame(FrameKind::CursorCommit).header;
+    let (tick_seq, replaced_at) = (header.seq.next(), Seq(header.seq.0 + 9));
+    let mut run = DroppedFrameRun::new(&header, Timestamp(0));
+    run.mark_state_replaced_at(replaced_at);
+    assert!(run.try_append(&DroppedFrameRun::new(
+        &FrameHeader { kind: FrameKind::Tick, seq: tick_seq, ..header },
+        Timestamp(0)
+    )));
+    assert_golden("checkpoint_state_rows", &run.to_checkpoint().to_bytes());
+    let stored = Frame::parse(read_golden("checkpoint_state_rows").into()).unwrap();
+    let replaced_at_for_replica = |next_seq| {
+        let run = DroppedFrameRun::from_checkpoint(&stored).unwrap();
+        run.narrow_to_missing_frames(next_seq, |_, _| None).state_replaced_at()
+    };
+    assert_eq!([header.seq, tick_seq].map(replaced_at_for_replica), [replaced_at, Seq::ZERO]);
+}
+
+#[test]
+fn index_notes_about_state_rows_are_stable() {
+    let (header, store) =
+        (sample_frame(FrameKind::CursorCommit).header, Arc::new(MemoryKeyValueStore::new()));
+    let (index, shard) = (Index::open(store.clone()).unwrap(), header.shard_id());
+    let location = FrameLocation { file_number: 7, byte_offset: 4096, len: 100 };
+    let row = StateRow { key: "key".into(), value: "value".into() };
+    let mut chain = ChainHash::GENESIS;
+    for (seq, row) in (1..).zip([row.clone(), row.clone(), row, StateRow::purge_marker(Seq(1))]) {
+        let payload = StateRow::encode_all(&[row]);
+        let Frame { header, payload } = Frame::build(FrameHeader { seq: Seq(seq), ..header }, chain, payload);
+        let (producer, transaction, max_timestamp) = Default::default();
+        let update = FrameIndexUpdate {
+            header,
+            location,
+            producer,
+            transaction,
+            max_timestamp,
+            state_rows: Some(payload),
+        };
+        index.apply(shard, &[update]).unwrap();
+        chain = header.chain_hash;
+    }
+    index.record_held_frames(shard, 6, &[(Seq(2), location)]).unwrap();
+    let mut run = DroppedFrameRun::new(&FrameHeader { seq: Seq(5), ..header }, Timestamp(0));
+    run.mark_state_replaced_at(Seq(9));
+    index.skip_dropped_frames(shard, &run, location).unwrap();
+
+    let mut notes =
+        store.scan(Family::Cursors, &KeyRange::all(), ScanDirection::Forward, usize::MAX).unwrap();
+    notes.retain(|(key, _)| key[0] >= SUPERSEDED_ROWS_TAG);
+    assert_eq!(notes.iter().map(|(key, _)| key[0]).collect::<Vec<_>>(), [22, 23, 24, 25]);
+    assert_golden(
+        "index_state_notes",
+        &notes.into_iter().flat_map(|(key, value)| [key, value].concat()).collect::<Vec<_>>(),
     );
 }
 

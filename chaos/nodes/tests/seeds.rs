@@ -377,6 +377,27 @@ fn features_erase_the_error_texts_of_a_deleted_queue_or_stream() {
     next_seed_reaches("2152105", &["DryRuns"], &["error texts: erased with their stream"]);
 }
 
+fn incomplete_state_is_resolved(seed: &str, remedy: &str) {
+    let counters = ["group covered refused", "group readers refused", "queue workers refused", remedy];
+    let counters = counters.map(|counter| format!("skipped state: {counter}"));
+    next_seed_reaches(seed, &["skipped state"], &counters.each_ref().map(String::as_str));
+}
+
+#[test]
+fn features_refuse_incomplete_state_until_the_region_catches_up() {
+    incomplete_state_is_resolved("2155470", "resolved by catching up");
+}
+
+#[test]
+fn features_refuse_incomplete_state_but_fail_over_to_another_region() {
+    incomplete_state_is_resolved("2155990", "resolved by another region");
+}
+
+#[test]
+fn features_refuse_incomplete_state_until_its_origin_is_removed() {
+    incomplete_state_is_resolved("2155616", "resolved by a removal");
+}
+
 #[test]
 fn features_deliver_jobs_through_failovers_and_report_trimmed_ones() {
     next_seed_reaches(

@@ -94,26 +94,34 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     }
 
     // Each remedy that the refusal names must work.
-    let (remedy, args) = match cluster.plan.seed % 3 {
-        0 => {
-            origin.holds.update(|holds| holds - 1);
-            ("catching up", format!("link set {from} {to} --limit none"))
-        }
-        1 => ("another region", format!("tenant update {SURVIVING_TENANT} --home {}", third.region)),
-        _ => ("a removal", format!("region remove {from} --force --yes")),
-    };
-    cluster.add_to_timeline(format_args!("`{args}` starts"));
-    cluster.command(to, &args).await.require_success()?;
-    loop {
+    let remedy = cluster.plan.seed % 3;
+    if remedy == 2 {
+        cluster.command(to, &format!("region remove {from} --force --yes")).await.require_success()?;
+        while covered_cursor(context, to).await.is_err() {}
+        context.count("skipped state: resolved by a removal");
+        return Ok(());
+    }
+    if remedy == 1 {
+        let args = format!("tenant update {SURVIVING_TENANT} --home {}", third.region);
+        cluster.command(to, &args).await.require_success()?;
         match covered_cursor(context, to).await {
-            // A removal accepts the incomplete copy.
-            Ok(_) if args.starts_with("region remove") => break,
-            Ok(cursor) => break check(cursor)?,
-            Err(_) => sleep(SETTLING_TIME).await,
+            Ok(cursor) => {
+                context.count("skipped state: resolved by another region");
+                return check(cursor);
+            }
+            // If a purge has interrupted the backlog, the third region has skipped frames too.
+            Err(error) if error.contains(REFUSAL) => {}
+            Err(error) => return Err(Progress.violated(error)),
         }
     }
-    context.count(&format!("skipped state: resolved by {remedy}"));
-    Ok(())
+    origin.holds.update(|holds| holds - 1);
+    operate(context, Progress, &format!("link set {from} {to} --limit none")).await?;
+    loop {
+        if let Ok(cursor) = covered_cursor(context, to).await {
+            context.count("skipped state: resolved by catching up");
+            return check(cursor);
+        }
+    }
 }
 
 fn stop(node: &Node) {

@@ -385,7 +385,12 @@ fn retention_continues_during_a_grace_period() {
 #[test]
 fn backlog_of_files_is_reclaimed_without_a_rest() {
     const INTERVAL: Duration = Duration::from_secs(3600);
-    const CONFIG: CleanerConfig = CleanerConfig { lane_scan_interval: INTERVAL, ..FAST_CLEANER_CONFIG };
+    // All files must be due at once. One that holds fewer frames than the average would otherwise wait for three passes.
+    const CONFIG: CleanerConfig = CleanerConfig {
+        lane_scan_interval: INTERVAL,
+        max_dead_data_age: Duration::ZERO,
+        ..FAST_CLEANER_CONFIG
+    };
     let (mut node, runtime) = (SimNode::new(28), runtime());
     let process = runtime.block_on(async {
         let process = start_with_capacity(&mut node, u64::MAX);

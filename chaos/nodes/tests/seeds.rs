@@ -378,7 +378,13 @@ fn features_erase_the_error_texts_of_a_deleted_queue_or_stream() {
 }
 
 fn incomplete_state_is_resolved(seed: &str, remedy: &str) {
-    let counters = ["group covered refused", "group readers refused", "queue workers refused", remedy];
+    let counters = [
+        "dry run refused",
+        "group covered refused",
+        "group readers refused",
+        "queue workers refused",
+        remedy,
+    ];
     let counters = counters.map(|counter| format!("skipped state: {counter}"));
     next_seed_reaches(seed, &["skipped state"], &counters.each_ref().map(String::as_str));
 }

@@ -199,7 +199,7 @@ pub(super) async fn wait_until_commits_applied(leader: &ShardHandle) -> Result<(
 }
 
 /// Returns the query for a group's main row.
-fn group_row_query(id: &GroupId) -> StateRowQuery {
+pub(crate) fn group_row_query(id: &GroupId) -> StateRowQuery {
     StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 }
 }
 

@@ -5,20 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use meridian_coordination::group::Group;
 use meridian_coordination::stored::{GroupId, all_groups_key_prefix, decode_group};
 use meridian_metadata::catalog::RegionRow;
+use meridian_reads::log_ends::SURVEY_TIMEOUT;
 use meridian_reads::residency::stores_tenant;
 use meridian_reads::state_rows::StateRowQuery;
 use meridian_types::{Cursor, Origin, RegionId, ShardId, TenantId};
 use meridian_wire::v1::ask_group_request::Ask;
 use meridian_wire::v1::ask_group_response::Answer;
 use meridian_wire::{ApiError, Reason, v1};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::group_service::unexpected_response_error;
-use crate::lookup::{GroupRecord, is_group_record_superseded};
+use crate::lookup::{GroupRecord, group_row_query, is_group_record_superseded};
 use crate::manager::GroupManager;
 use crate::protection::scan_groups;
 use crate::routing::build_coordinator_request;
@@ -88,17 +89,38 @@ pub async fn list_active_groups(
 }
 
 impl ActiveGlobalGroup {
-    /// Predicts the result of moving the group without force.
-    pub async fn preview_move(&self, manager: &GroupManager, from: &RegionRow) -> GroupMoveOutcome {
+    /// Predicts the result of [`Self::move_to`].
+    ///
+    /// # Errors
+    /// NOT_READY if the copy of the group in `to` is incomplete.
+    pub async fn preview_move(
+        &self,
+        manager: &GroupManager,
+        (from, to): (&RegionRow, &RegionRow),
+        is_forced: bool,
+    ) -> Result<GroupMoveOutcome, ApiError> {
+        let (reads, query) = (manager.reads(), &group_row_query(&self.id));
+        let read = |node| {
+            Box::pin(timeout(SURVEY_TIMEOUT, reads.read_replica(Some(node), self.record.shard, query)))
+        };
+        let replicas = join_all(reads.nodes_in(|region| region == to.id).into_iter().map(read)).await;
+        if let Some(replica) =
+            replicas.into_iter().flatten().flatten().max_by_key(|replica| replica.is_complete)
+        {
+            replica.check_complete(&manager.catalog().state(), to.origin())?;
+        }
+        if is_forced {
+            return Ok(GroupMoveOutcome::Moved);
+        }
         let group = if from.id == manager.shard_host().local_origin().region {
             local_group_status(manager, &self.id).await.ok()
         } else {
             manager.group_status_in(from.id, &self.id).await.map(|status| status.group)
         };
-        match group {
+        Ok(match group {
             Some(group) if !group.members.is_empty() => GroupMoveOutcome::Pending,
             _ => GroupMoveOutcome::Moved,
-        }
+        })
     }
 
     pub(crate) fn follows_home_here(&self, manager: &GroupManager, old_home: RegionId) -> bool {

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use meridian_metadata::catalog::Catalog;
 use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
 use meridian_types::mutant::NodeMutant;
-use meridian_types::{NodeId, ShardId, StreamId};
+use meridian_types::{NodeId, Origin, ShardId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 
 use crate::gather::{CLIENT_RETRY_DELAY, ShardQueryResponses, parse_unserved_shards};
@@ -48,8 +49,8 @@ pub type RowsByShard = Vec<(ShardId, Vec<StateRow>)>;
 pub struct ReplicaRows {
     pub shard: ShardId,
     pub rows: Vec<StateRow>,
-    /// False if the replica has skipped rows that their origin had replaced, and still lacks the replacements. Each row
-    /// then has a value that it once had, but the rows together may never have existed.
+    /// False if the replica has skipped rows that their origin had replaced, and still lacks the replacements. The rows
+    /// are then a mixture of older and newer values.
     pub is_complete: bool,
 }
 
@@ -59,20 +60,29 @@ impl ReplicaRows {
     /// # Errors
     /// NOT_READY if they are incomplete, and the origin can still send the rest.
     pub fn into_complete(self, reads: &ReadRouter) -> Result<Vec<StateRow>, ApiError> {
-        let (catalog, shard) = (reads.catalog().state(), self.shard);
+        self.check_complete(&reads.catalog().state(), reads.shard_host().local_origin())?;
+        Ok(self.rows)
+    }
+
+    /// Checks the rows of a replica in the region `reader`.
+    ///
+    /// # Errors
+    /// Same as [`Self::into_complete`].
+    pub fn check_complete(&self, catalog: &Catalog, reader: Origin) -> Result<(), ApiError> {
+        let shard = self.shard;
         if self.is_complete
-            || shard.origin == reads.shard_host().local_origin()
+            || shard.origin == reader
             || catalog.shard_has_ended(shard)
             || NodeMutant::IncompleteStateUsed.is_enabled()
         {
-            return Ok(self.rows);
+            return Ok(());
         }
         let message = format!(
             "region {} has an incomplete copy of the groups, queues and transactions of region {origin}, which discarded \
-             replaced state before it was mirrored (shard {}). Wait until `meridian lag` shows that the copy has caught \
-             up, or fail over to another region. If {origin} is lost, remove or restore it to continue with the \
-             incomplete copy, which can lose jobs and commits",
-            reads.local_node().region,
+             replaced state before it was mirrored (shard {}). Let the link from {origin} catch up, or fail over to \
+             another region. If {origin} is lost, remove it to continue with the incomplete copy, which can skip or \
+             repeat events and jobs",
+            catalog.origin_name(reader),
             catalog.shard_name(shard),
             origin = catalog.origin_name(shard.origin),
         );

@@ -62,6 +62,7 @@ mod retire;
 pub mod retry_rows;
 mod scrub;
 mod sparse_files;
+mod state_reads;
 mod tail;
 mod task;
 #[cfg(test)]

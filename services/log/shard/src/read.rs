@@ -12,8 +12,7 @@ use meridian_storage::index::{
 };
 use meridian_storage::volume::ReadPurpose;
 use meridian_storage::{
-    ChainHash, Frame, FrameHeader, FrameKind, FrameLocation, ReadError as VolumeReadError, StateRow,
-    VolumeReader,
+    ChainHash, Frame, FrameHeader, FrameKind, FrameLocation, ReadError as VolumeReadError, VolumeReader,
 };
 use meridian_types::{Lane, LogEpoch, Offset, ProducerId, Seq, ShardId, StreamId, Timestamp};
 use parking_lot::{FairMutex, RwLock};
@@ -203,63 +202,6 @@ impl LogReader {
         if let Some(tail) = self.tail(state.shard) {
             tail.trim(lane, state.start_offset);
         }
-    }
-
-    /// Returns up to `limit` of a shard's state rows (such as consumer group state) whose keys start with `prefix`.
-    ///
-    /// # Errors
-    /// Fails if the index cannot be read.
-    pub fn state_rows(
-        &self,
-        shard: ShardId,
-        prefix: &[u8],
-        after: Option<&[u8]>,
-        limit: usize,
-    ) -> Result<Vec<StateRow>, ReadError> {
-        Ok(self.index.state_rows(shard, prefix, after, limit)?)
-    }
-
-    /// See [`Index::state_complete_at`].
-    ///
-    /// # Errors
-    /// Fails if the index cannot be read.
-    pub fn state_complete_at(&self, shard: ShardId) -> Result<Seq, ReadError> {
-        Ok(self.index.state_complete_at(shard)?)
-    }
-
-    /// Calls `read`, and returns whether the shard's state rows were [complete](Index::state_complete_at) throughout.
-    ///
-    /// # Errors
-    /// Fails if `read` fails, or the index cannot be read.
-    pub fn with_state_completeness<T>(
-        &self,
-        shard: ShardId,
-        read: impl FnOnce() -> Result<T, ReadError>,
-    ) -> Result<(T, bool), ReadError> {
-        let applied_seq = self.index.last_applied_frame(shard)?.map_or(Seq::ZERO, |mark| mark.seq);
-        Ok((read()?, self.index.state_complete_at(shard)? <= applied_seq))
-    }
-
-    /// See [`Index::state_rows_superseded_since`].
-    ///
-    /// # Errors
-    /// Fails if the index cannot be read.
-    pub fn state_rows_superseded_since(&self, shard: ShardId) -> Result<Option<Timestamp>, ReadError> {
-        Ok(self.index.state_rows_superseded_since(shard)?)
-    }
-
-    /// See [`Index::compact_purged_state_rows`].
-    ///
-    /// # Errors
-    /// Fails if the index cannot be written.
-    pub fn compact_purged_state_rows(&self) -> Result<(), ReadError> {
-        Ok(self.index.compact_purged_state_rows()?)
-    }
-
-    /// Returns whether the shard has applied the fence of a stream's era. False if the index cannot be read.
-    pub fn has_era_fence(&self, shard: ShardId, stream: StreamId, era: u32) -> bool {
-        let key = meridian_storage::partition_barrier::BarrierRowKind::EraFence.key(stream, era);
-        self.state_rows(shard, &key, None, 1).is_ok_and(|rows| !rows.is_empty())
     }
 
     /// Returns a shard's applied frames starting at `from`, from memory only. `None` if they are not cached.

@@ -76,6 +76,9 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     third.holds.update(|holds| holds - 1);
     sleep(2 * SETTLING_TIME).await;
     let args = format!("region failover {from} --to {to} --force");
+    if cluster.command(third.region, &format!("{args} --dry-run")).await.stdout.contains(REFUSAL) {
+        context.count("skipped state: dry run refused");
+    }
     cluster.add_to_timeline(cluster.command(to, &args).await.describe(&args));
     let check =
         |cursor: Value| match cursor == confirmed {

@@ -26,10 +26,10 @@ pub(super) async fn move_groups(
                     "region {} does not store stream {}; choose another region",
                     to.name, stream.name
                 ))
-            } else if dry_run && is_forced {
-                Ok(GroupMoveOutcome::Moved)
             } else if dry_run {
-                Ok(Box::pin(group.preview_move(manager, from)).await)
+                Box::pin(group.preview_move(manager, (from, to), is_forced))
+                    .await
+                    .map_err(|error| error.message)
             } else {
                 Box::pin(group.move_to(manager, (from.id, to.id), is_forced))
                     .await

@@ -11,7 +11,7 @@ use super::keys::{Family, INCOMPLETE_STATE_TAG};
 use super::rows::{FieldReader, IndexRow, read_row};
 use super::{IndexError, KeyValueStore, KvBatch, RowError};
 
-/// What a replica must apply until its state rows are complete. The default is that of a replica that has skipped nothing.
+/// A replica's progress towards complete state rows. Both fields are zero if it has skipped none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct IncompleteState {
     /// The last frame that replaces a skipped row.

@@ -405,6 +405,11 @@ fn features_refuse_incomplete_state_until_its_origin_is_removed() {
 }
 
 #[test]
+fn features_lose_a_confirmed_commit_if_incomplete_state_is_used() {
+    assert!(simulator(&["mutants", "IncompleteStateUsed"], 0).contains("ConfirmedCommitsSurvive"));
+}
+
+#[test]
 fn features_deliver_jobs_through_failovers_and_report_trimmed_ones() {
     next_seed_reaches(
         "1007233",
@@ -468,7 +473,6 @@ fn features_with_a_deliberate_bug_are_caught() {
         ("ReusedKeyAccepted", "IdempotencyKeysAreUnique"),
         ("FilterFailureHidden", "FilterFailuresAreReported"),
         ("ScheduledJobsForgotten", "LossesAreReported"),
-        ("IncompleteStateUsed", "ConfirmedCommitsSurvive"),
     ] {
         let output = simulator(&["mutants", mutant], 0);
         assert!(output.contains(invariant), "{output}");

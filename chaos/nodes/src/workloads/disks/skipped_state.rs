@@ -19,7 +19,7 @@ const SURVIVING_TENANT: &str = "survivor";
 const STREAM: &str = "skipped";
 /// Covers a purge and the compaction of the volume.
 const ERASURE_TIME: Duration = Duration::from_secs(35);
-/// Together, these events take half a minute at the link's limit.
+/// Even one shard's share of these events exceeds what the limited link carries before the origin stops.
 const BACKLOG_EVENTS: usize = 64;
 const BACKLOG_EVENT_BYTES: usize = 32 << 10;
 const REFUSAL: &str = "has an incomplete copy";
@@ -35,7 +35,8 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     for args in [
         format!("tenant create {SURVIVING_TENANT} --survive region --home {from} --prefer-regions {to}"),
         format!("stream create {STREAM} --partitions 1 --tenant {SURVIVING_TENANT}"),
-        format!("stream create {STREAM} --partitions 4 --tenant {tenant}"),
+        // Partitions are hashed to shards, and each shard needs a backlog.
+        format!("stream create {STREAM} --partitions 32 --tenant {tenant}"),
     ] {
         operate(context, Progress, &args).await?;
     }
@@ -67,7 +68,7 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     sleep(ERASURE_TIME).await;
     // The origin still has the discarded frames in memory.
     origin.kill();
-    operate(context, Progress, &format!("link set {from} {to} --limit 64KiB")).await?;
+    operate(context, Progress, &format!("link set {from} {to} --limit 16KiB")).await?;
     operate(context, Progress, &format!("link resume {from} {to}")).await?;
     sleep(2 * SETTLING_TIME).await;
 

@@ -555,6 +555,8 @@ fn lose_two_of_five_nodes(has_own_shards: bool, trigger: RestoreTrigger) {
     } else {
         let _ = cluster.wait_for_stable_shards("us");
         assert_eq!(incarnation(&cluster, &runtime, &survivor), Some(1));
+        // A surviving leader may have appended the last events before its restore, which keeps their offsets.
+        publish_events(2 * EVENTS_BEFORE_LOSS);
         let mut has_new_era = false;
         consume(&cluster, "us", STREAM, WAIT_TIMEOUT, |row| has_new_era |= Offset(row.offset).era() > 0);
         assert!(has_new_era, "one of the stream's shards was restored");

@@ -401,7 +401,7 @@ fn features_refuse_incomplete_state_but_fail_over_to_another_region() {
 
 #[test]
 fn features_refuse_incomplete_state_until_its_origin_is_removed() {
-    incomplete_state_is_resolved("2155616", "resolved by a removal");
+    incomplete_state_is_resolved("2155616", "reported by the removal");
 }
 
 #[test]

@@ -76,7 +76,7 @@ const (
 	ReasonSlowReader = "SLOW_READER"
 	// The node does not currently know a leader for the shard.
 	ReasonNotLeader = "NOT_LEADER"
-	// The node is starting, stopping or not yet part of a cluster.
+	// The node is starting, stopping or not yet part of a cluster, or its region lacks state that the request needs.
 	ReasonNotReady = "NOT_READY"
 	// The connection reached its maximum age, which limits how long an old certificate stays in use.
 	ReasonConnectionAged = "CONNECTION_AGED"

@@ -12,6 +12,7 @@ const SEED_SALT: u64 = 0x6469_736b_7300_0000;
 const FIRST_OVERWRITING_SEED: u64 = 2_150_000;
 const FIRST_PURGING_SEED: u64 = 2_152_000;
 pub const FIRST_SKIPPING_SEED: u64 = 2_155_000;
+const FIRST_HIDING_SEED: u64 = 2_160_000;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -38,6 +39,8 @@ pub struct StorageOptions {
     pub imports_topic: bool,
     /// Whether the first region discards group state that the second lacks after the workloads, and then fails.
     pub skips_state: bool,
+    /// Whether consumers start in a region that has not mirrored their global groups, after the workloads.
+    pub hides_groups: bool,
     /// Restricts new streams after the workloads.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub move_scenario: Option<MoveScenario>,
@@ -81,6 +84,11 @@ fn can_skip_state(plan: &Plan) -> bool {
     can_import(plan) && (plan.regions, plan.nodes_per_region) == (3, 1) && plan.erases_quickly()
 }
 
+/// The older of two groups is chosen by the regions' clocks.
+fn can_hide_groups(plan: &Plan) -> bool {
+    can_import(plan) && plan.regions > 1 && !plan.has(Action::ClockJump)
+}
+
 impl Plan {
     /// Whether the nodes erase deleted data, and purge replaced group state, within seconds.
     pub fn erases_quickly(&self) -> bool {
@@ -111,6 +119,10 @@ impl StorageOptions {
         let mut options = Self {
             move_scenario: None,
             skips_state: false,
+            hides_groups: plan.seed >= FIRST_HIDING_SEED
+                && plan.seed % 2 == 1
+                && keeps_all_nodes
+                && can_hide_groups(plan),
             backs_up_bank,
             kills_restores: random.random_bool(0.4) && (backs_up_bank || plan.runs(Workload::Backup)),
             damage: if is_damaged { damage } else { FlippedBit },
@@ -167,13 +179,15 @@ impl StorageOptions {
             Err(
                 "skips_state needs three regions of one node that purge group state, and the conditions of imports_topic",
             )
+        } else if self.hides_groups && !can_hide_groups(plan) {
+            Err("hides_groups needs several regions, no ClockJump, and the conditions of imports_topic")
         } else {
             Ok(())
         }
     }
 
     /// The texts for a plan's heading, and whether each applies.
-    pub(super) fn labels(self) -> [(bool, &'static str); 20] {
+    pub(super) fn labels(self) -> [(bool, &'static str); 21] {
         [
             (self.backs_up_bank, "bank backup"),
             (self.kills_restores, "killed restore"),
@@ -191,6 +205,7 @@ impl StorageOptions {
             (self.diverges_mirrors, "diverged mirror"),
             (self.imports_topic, "kafka import"),
             (self.skips_state, "skipped state"),
+            (self.hides_groups, "unmirrored groups"),
             (self.move_scenario == Some(MoveScenario::Relocation), "relocation"),
             (self.move_scenario == Some(MoveScenario::Repair), "repair of a custodian"),
             (self.move_scenario == Some(MoveScenario::BucketRecovery), "recovery of a custodian"),
@@ -209,6 +224,7 @@ mod tests {
             let mut seeds = (0..5000)
                 .chain([FIRST_OVERWRITING_SEED])
                 .chain((FIRST_SKIPPING_SEED..).take(200))
+                .chain((FIRST_HIDING_SEED..).take(200))
                 .chain((FIRST_MOVING_SEED..).take(20_000));
             assert!(seeds.any(|seed| Plan::from_seed(seed).mentions(text)), "{text}");
         }

@@ -6,6 +6,7 @@ mod moves;
 mod shards;
 mod skipped_state;
 mod transactions;
+mod unmirrored_groups;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -48,6 +49,10 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     }
     if options.imports_topic {
         in_time(context, Progress, "the import", Box::pin(import::run(context))).await?;
+    }
+    if options.hides_groups {
+        let work = Box::pin(unmirrored_groups::run(context));
+        within(2 * TIME_LIMIT, context, Progress, "the use of unmirrored groups", work).await?;
     }
     if options.diverges_mirrors {
         in_time(context, Progress, "the mirror repair", Box::pin(mirrors::run(context))).await?;

@@ -169,7 +169,6 @@ mod tests {
 
     use super::super::domain_terms::first_group_term;
     use super::super::group::{Group, PartitionPositions};
-    use super::super::stored::group_tombstone_row;
     use super::*;
 
     const DELETED_STREAM: StreamId = StreamId(9);
@@ -182,6 +181,10 @@ mod tests {
         let mut group = Group::new(1, false, Timestamp(1), Cursor::start(id.stream));
         group.committed_positions.insert(Partition(0), PartitionPositions::default());
         vec![group.encode_row(id), group.positions_row(id, Partition(0)).unwrap()]
+    }
+
+    fn group_tombstone_row(id: &GroupId, term: u64, is_global: bool) -> StateRow {
+        Group::new(term, is_global, Timestamp(1), Cursor::start(id.stream)).tombstone_row(id)
     }
 
     /// Returns deleted rows of Kafka groups' membership.

@@ -212,13 +212,16 @@ pub struct AssignedPartition {
 pub struct Group {
     pub term: u64,
     /// A lower bound for [`Group::effective_term`], set when a regional group becomes global. The term is the ownership
-    /// generation, which decides which region's copy of the group is newest.
+    /// generation, which decides which region's copy of the group is newest. For a regional group, this is the term in
+    /// which a global group of its name was deleted.
     pub min_term: u64,
     /// The term of the stream's home when this global group became active in its region, or 0 if unknown.
     pub home_term: u32,
     /// Fences the replaced transaction coordinators of a failover domain's current term.
     pub transaction_leader_epoch: u32,
     pub is_global: bool,
+    /// Whether the group was created while another region may have had a global group of this name.
+    pub is_provisional: bool,
     /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
     /// Whether a region needs a majority's lease to serve this global group.
@@ -268,6 +271,7 @@ impl Group {
             majority_lease: false,
             filter: GroupFilter::default(),
             is_global,
+            is_provisional: false,
             created_at,
             start_cursor,
             first_retained: None,

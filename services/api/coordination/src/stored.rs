@@ -125,12 +125,6 @@ fn tenant_key_prefix(kind: u8, tenant: TenantId) -> Vec<u8> {
     [&[kind][..], &tenant.0.to_be_bytes()].concat()
 }
 
-/// Returns the row that marks a group as deleted. For a global group, it also informs the other regions.
-pub fn group_tombstone_row(id: &GroupId, term: u64, is_global: bool) -> StateRow {
-    let scope = group_scope_to_wire(is_global).into();
-    encode_row(id.group_key(), &v1::StoredGroup { term, deleted: true, scope, ..v1::StoredGroup::default() })
-}
-
 /// Returns a row that changes no state. A coordinator writes it to prove that its region is still a domain's home.
 pub fn barrier_row() -> StateRow {
     StateRow { key: Bytes::from_static(&[ROW_KIND_BARRIER]), value: Bytes::new() }
@@ -148,6 +142,20 @@ impl Group {
     /// The row of the group and its members.
     pub fn encode_row(&self, id: &GroupId) -> StateRow {
         self.encode_row_with_handover(id, None)
+    }
+
+    /// Returns the row that marks the group as deleted. For a global group, it also informs the other regions.
+    pub fn tombstone_row(&self, id: &GroupId) -> StateRow {
+        let stored = v1::StoredGroup {
+            term: self.effective_term(),
+            min_term: if self.is_global { 0 } else { self.min_term },
+            deleted: true,
+            scope: group_scope_to_wire(self.is_global).into(),
+            created_ms: self.created_at.0,
+            provisional: self.is_provisional,
+            ..v1::StoredGroup::default()
+        };
+        encode_row(id.group_key(), &stored)
     }
 
     /// Like [`Group::encode_row`], but can record that the group now belongs to another region.
@@ -178,6 +186,7 @@ impl Group {
             filter: self.filter.stored().to_owned(),
             scope: group_scope_to_wire(self.is_global).into(),
             created_ms: self.created_at.0,
+            provisional: self.is_provisional,
             start: self.start_cursor.to_bytes().into(),
             first_retained: self.first_retained.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
             start_compaction_generation: self.start_compaction_generation,
@@ -228,6 +237,7 @@ impl Group {
         let mut group = Self::new(stored.term, is_global, Timestamp(stored.created_ms), start);
         group.deletion_protection = stored.deletion_protection;
         group.majority_lease = stored.majority_lease;
+        group.is_provisional = stored.provisional;
         group.filter = GroupFilter::from_stored(&stored.filter);
         group.home_term = stored.home_term;
         group.start_compaction_generation = stored.start_compaction_generation;
@@ -337,6 +347,17 @@ mod tests {
         let group = Group::from_rows(&decode_group(&row.into()).unwrap(), &[], Instant::now()).unwrap();
         assert_eq!(group.member_cursor(|_| true), first_retained);
         assert_eq!(decode_group(&group.encode_row(&id).value).unwrap().first_retained, cursor_bytes);
+    }
+
+    #[test]
+    fn provisional_group_and_its_tombstone_keep_their_format() {
+        let id = GroupId { tenant: TenantId(3), name: "billing".into(), stream: StreamId(9) };
+        let mut group = Group::new(1, true, Timestamp(40), Cursor::start(id.stream));
+        group.is_provisional = true;
+        assert_eq!(group.tombstone_row(&id).value[..], [8, 1, 16, 1, 24, 2, 32, 40, 144, 1, 1]);
+        let row = group.encode_row(&id).value;
+        assert!(row.ends_with(&[144, 1, 1]));
+        assert_eq!(Group::from_rows(&decode_group(&row).unwrap(), &[], Instant::now()), Some(group));
     }
 
     #[test]

@@ -285,6 +285,12 @@ impl GroupManager {
             Ask::Create(create) => {
                 call.query_regions_before_activation(create.scope() == v1::GroupScope::Global).await?;
             }
+            // A query from another region has no `stream`, and must not cause further queries.
+            Ask::Get(v1::GetGroupRequest { stream: None, .. })
+            | Ask::Heartbeat(_)
+            | Ask::HandOver(_)
+            | Ask::MoveGroup(_) => {}
+            _ if call.state()?.group.is_none() => call.query_regions_before_activation(false).await?,
             _ => {}
         }
         filter::decrypt_filter_for(&call, &operation).await?;
@@ -555,6 +561,10 @@ impl GroupRequestContext<'_> {
         self.apply_partition_increase(group);
         if !group_existed {
             self.record_home_term(group);
+            group.is_provisional = state.may_exist_elsewhere && self.manager.supports_handovers();
+            if !is_global {
+                group.min_term = state.deleted_global_term.min(state.term);
+            }
             group.first_retained.clone_from(&self.first_retained);
             group.filter = self.requested_filter.clone().unwrap_or_default();
         }

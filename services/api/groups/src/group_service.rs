@@ -26,7 +26,7 @@ use v1::group_start::From;
 
 use super::errors::{invalid_argument, parse_group_name};
 use super::lag::subtract_settled_events;
-use super::lookup::{GroupRecord, record_to_adopt};
+use super::lookup::{GroupRecord, current_record, record_to_adopt};
 use crate::content_keys::{ContentReader, encrypt_notes};
 use crate::domain::is_covered;
 use crate::fallback::{check_fallback, known_fallback_source};
@@ -448,14 +448,8 @@ impl GroupApi {
             };
             let home = state.domain_of(id.stream).map(|domain| domain.home);
             let record = match home {
-                Some(_) => record_to_adopt(&state, &id, &records),
-                None => records
-                    .iter()
-                    .filter(|record| {
-                        record.shard.origin.region == listed_region
-                            || record.stored_group.scope() == v1::GroupScope::Global
-                    })
-                    .max_by_key(|record| record.precedence()),
+                Some(_) => record_to_adopt(&state, &id, &records).cloned(),
+                None => current_record(listed_region, &records),
             };
             let Some(record) = record else { continue };
             let Some(row) = state.stream(id.stream).filter(|_| !record.stored_group.deleted) else {

@@ -1,8 +1,8 @@
 //! Finds the stored state of a group. Searches the shard logs of this region, of its past incarnations and, for a
 //! global group, of the other regions.
 //!
-//! If several logs have the group, the highest term wins. Ties go to the region with the lower id, then to the later
-//! incarnation.
+//! If several logs have the group, the highest term wins. Within a region, ties go to the later incarnation. Between
+//! regions, they go to the group that was created first if either is provisional, and otherwise to the lower region id.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -52,7 +52,7 @@ pub(crate) struct GroupRecord {
 }
 
 impl GroupRecord {
-    /// Returns the precedence of this record. If several logs have a record of the group, the highest precedence wins.
+    /// Orders the records of one region, or of a group that was created once. See [`current_record`] for all others.
     pub fn precedence(&self) -> (u64, Reverse<RegionId>, Origin) {
         let Origin { region, .. } = self.shard.origin;
         (self.term(), Reverse(region), self.shard.origin)
@@ -62,6 +62,39 @@ impl GroupRecord {
     /// several logs have one.
     pub fn term(&self) -> u64 {
         self.stored_group.term.max(self.stored_group.min_term)
+    }
+
+    pub fn is_global(&self) -> bool {
+        self.stored_group.scope() == v1::GroupScope::Global
+    }
+
+    /// Returns the term in which a global group of this name was deleted, or 0. A regional group that overwrites the
+    /// tombstone keeps that term as its `min_term`.
+    pub fn deleted_global_term(&self) -> u64 {
+        match self.is_global() {
+            true if self.stored_group.deleted => self.term(),
+            true => 0,
+            false => self.stored_group.min_term,
+        }
+    }
+
+    /// Returns the creation time of a provisional group. Any other group counts as older, and gets `None`.
+    pub fn provisional_since(&self) -> Option<Timestamp> {
+        self.stored_group.provisional.then_some(Timestamp(self.stored_group.created_ms))
+    }
+
+    /// Whether this is the tombstone of a group that was created and deleted without knowledge of `other`.
+    fn is_unrelated_tombstone(&self, other: &Self) -> bool {
+        let (tombstone, group) = (&self.stored_group, &other.stored_group);
+        tombstone.deleted
+            && !group.deleted
+            && (tombstone.provisional || group.provisional)
+            && tombstone.created_ms != group.created_ms
+            && self.term() == other.term()
+    }
+
+    pub fn is_superseded_by(&self, other: &Self) -> bool {
+        is_group_record_superseded(self, std::slice::from_ref(other))
     }
 
     pub fn handed_over_to(&self) -> Option<RegionId> {
@@ -120,14 +153,39 @@ impl GroupRecord {
     }
 }
 
-/// Returns whether one of `records` has replaced `record`. The replacement must have a higher precedence, and either
-/// come from the same region or belong to a global group.
-pub(crate) fn is_group_record_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
-    records.iter().any(|other| {
-        let is_same_group = other.shard.origin.region == record.shard.origin.region
-            || other.stored_group.scope() == v1::GroupScope::Global;
-        is_same_group && other.precedence() > record.precedence()
+/// Returns the record that applies in `region`. Groups with the same name in two regions are distinct unless their scope
+/// is global.
+pub(crate) fn current_record<'a>(
+    region: RegionId,
+    records: impl IntoIterator<Item = &'a GroupRecord>,
+) -> Option<GroupRecord> {
+    let mut candidates = Vec::from_iter(records);
+    let regional = candidates.iter().filter(|record| !record.is_global());
+    let deletion = regional.map(|record| (record.deleted_global_term(), record.shard)).max();
+    candidates.retain(|record| record.shard.origin.region == region || record.is_global());
+    candidates.sort_by_key(|record| record.precedence());
+    let latest: BTreeMap<RegionId, &GroupRecord> =
+        candidates.into_iter().map(|record| (record.shard.origin.region, record)).collect();
+    let record = *latest
+        .values()
+        .filter(|record| !latest.values().any(|other| record.is_unrelated_tombstone(other)))
+        .max_by_key(|record| (record.term(), Reverse(record.provisional_since()), record.precedence()))?;
+    Some(match deletion {
+        // A regional group has overwritten the tombstone.
+        Some((term, shard)) if record.is_global() && record.term() < term => {
+            let v1::StoredGroup { scope, created_ms, .. } = record.stored_group;
+            let stored_group =
+                v1::StoredGroup { term, deleted: true, scope, created_ms, ..Default::default() };
+            GroupRecord { shard, stored_group }
+        }
+        _ => record.clone(),
     })
+}
+
+/// Returns whether one of `records`, which may include it, has replaced `record` in its region.
+pub(crate) fn is_group_record_superseded(record: &GroupRecord, records: &[GroupRecord]) -> bool {
+    current_record(record.shard.origin.region, records.iter().chain([record]))
+        .is_some_and(|current| current.precedence() != record.precedence())
 }
 
 /// Selects, among the records of all logs, the one with which a failover domain continues. Until the first adoption,
@@ -232,8 +290,9 @@ impl GroupManager {
     pub(crate) async fn find_group(&self, id: &GroupId) -> Result<Option<GroupRecord>, ApiError> {
         let local_rows =
             self.reads().read_local_rows(vec![self.shard_of_group(id)], group_row_query(id)).await?;
-        let (other_records, unreachable_shard) = self.find_in_other_origins(id).await?;
-        let record = parse_group_records(local_rows).chain(other_records).max_by_key(GroupRecord::precedence);
+        let (other_records, unreachable_shard) = self.same_name_records_in_other_origins(id).await?;
+        let records: Vec<GroupRecord> = parse_group_records(local_rows).chain(other_records).collect();
+        let record = current_record(self.shard_host().local_origin().region, &records);
         if let Some(record) = &record {
             check_outside_domain(self, id, record)?;
         }
@@ -277,19 +336,6 @@ impl GroupManager {
 
     /// Looks for the group in shards other than its coordinator's. Returns the records found and, if any shard that
     /// might store the group is unreachable, one such shard.
-    async fn find_in_other_origins(
-        &self,
-        id: &GroupId,
-    ) -> Result<(Vec<GroupRecord>, Option<ShardId>), ApiError> {
-        let (mut records, unreachable_shard) = self.same_name_records_in_other_origins(id).await?;
-        // Groups with the same name in two regions are distinct unless their scope is global.
-        records.retain(|record| {
-            record.shard.origin.region == self.shard_host().local_origin().region
-                || record.stored_group.scope == i32::from(v1::GroupScope::Global)
-        });
-        Ok((records, unreachable_shard))
-    }
-
     async fn same_name_records_in_other_origins(
         &self,
         id: &GroupId,
@@ -447,6 +493,67 @@ mod tests {
             let adopted = record_to_adopt(&Catalog::default(), &id, &records).unwrap();
             assert_eq!(adopted.shard.origin.region, EU, "{loser:?} {winner:?}");
         }
+    }
+
+    #[test]
+    fn first_creation_wins_between_regions_that_did_not_know_of_each_other() {
+        use v1::GroupScope::{Global, Region};
+        let record = |region, scope: v1::GroupScope, created_ms, provisional| GroupRecord {
+            shard: ShardId { origin: Origin::first(region), no: ShardNo(0) },
+            stored_group: v1::StoredGroup {
+                term: 1,
+                scope: scope.into(),
+                created_ms,
+                provisional,
+                ..Default::default()
+            },
+        };
+        let deleted = |mut record: GroupRecord, term| {
+            (record.stored_group.deleted, record.stored_group.term) = (true, term);
+            record
+        };
+        for (here, there) in [(US, EU), (EU, US)] {
+            let (regional, global) = (record(here, Region, 20, true), record(there, Global, 10, true));
+            for (case, records, winner) in [
+                ("an older global group", [regional.clone(), global.clone()], there),
+                ("two global groups", [record(here, Global, 20, true), global.clone()], there),
+                ("a clock that is ahead", [regional.clone(), record(there, Global, 30, false)], there),
+                ("a newer global group", [regional.clone(), record(there, Global, 30, true)], here),
+                ("two regional groups", [regional.clone(), record(there, Region, 10, false)], here),
+                ("an unrelated deletion", [regional.clone(), deleted(global.clone(), 1)], here),
+                ("a deletion after the replacement", [regional.clone(), deleted(global.clone(), 2)], there),
+                ("a deleted regional group", [deleted(record(here, Region, 5, false), 1), global], there),
+                ("released data", [record(US, Global, 20, false), record(EU, Global, 10, false)], US),
+            ] {
+                assert_eq!(current_record(here, &records).unwrap().shard.origin.region, winner, "{case}");
+            }
+        }
+    }
+
+    #[test]
+    fn regional_group_keeps_hiding_the_global_group_whose_tombstone_it_overwrote() {
+        let global = |term| {
+            record_in_us(v1::StoredGroup { term, scope: v1::GroupScope::Global.into(), ..Default::default() })
+        };
+        let regional = |min_term| GroupRecord {
+            shard: ShardId { origin: Origin::first(EU), no: ShardNo(0) },
+            stored_group: v1::StoredGroup {
+                term: 4,
+                min_term,
+                scope: v1::GroupScope::Region.into(),
+                ..Default::default()
+            },
+        };
+        for (term, min_term, expected) in [(2, 3, (true, 3)), (2, 0, (false, 2)), (5, 3, (false, 5))] {
+            let record = current_record(US, &[global(term), regional(min_term)]).unwrap();
+            assert_eq!((record.stored_group.deleted, record.term()), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_newer_record_supersedes_another() {
+        let record = |term| record_in_us(v1::StoredGroup { term, ..Default::default() });
+        assert_eq!([1, 2, 3].map(|term| record(2).is_superseded_by(&record(term))), [false, false, true]);
     }
 
     #[test]

@@ -9,9 +9,10 @@ use meridian_metadata::catalog::FeatureLevel;
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::ReadRouter;
-use meridian_types::{Lane, Offset};
+use meridian_types::{Lane, Offset, RegionId};
 use meridian_wire::v1::consequence::Kind;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::runtime::catch_up::CatchUpEstimator;
 use crate::runtime::coordinator::Coordinators;
@@ -26,6 +27,7 @@ struct GroupManagerState {
     coordinators: Coordinators,
     row_compaction_lock: tokio::sync::RwLock<()>,
     home_node_selector: HomeNodeSelector,
+    silent_regions: Mutex<BTreeMap<RegionId, Instant>>,
     catch_up_estimator: CatchUpEstimator,
     lag_scan_progress: LagScanProgress,
     transaction_failure_logger: TransactionFailureLogger,
@@ -47,6 +49,7 @@ impl GroupManager {
             coordinators: Coordinators::new(gateway.shared_clock(), latest_hlcs, max_bytes),
             row_compaction_lock: tokio::sync::RwLock::default(),
             home_node_selector: HomeNodeSelector::default(),
+            silent_regions: Mutex::default(),
             catch_up_estimator: CatchUpEstimator::default(),
             lag_scan_progress: LagScanProgress::default(),
             transaction_failure_logger: TransactionFailureLogger::default(),
@@ -99,6 +102,11 @@ impl GroupManager {
 
     pub(crate) fn home_node_selector(&self) -> &HomeNodeSelector {
         &self.state.home_node_selector
+    }
+
+    /// The time until which each region is left out of the searches for a missing group.
+    pub(crate) fn silent_regions(&self) -> &Mutex<BTreeMap<RegionId, Instant>> {
+        &self.state.silent_regions
     }
 
     pub fn catch_up_estimator(&self) -> &CatchUpEstimator {

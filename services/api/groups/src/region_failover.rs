@@ -278,8 +278,7 @@ async fn has_left_region(
     let query = StateRowQuery { key_prefix: id.group_key(), after_key: None, max_rows_per_shard: 1 };
     let rows = manager.reads().read_rows_from_leaders([shard].into(), &query).await?;
     let stored_group = rows.first().and_then(|(_, rows)| decode_group(&rows.first()?.value));
-    let local_record = stored_group.map(|stored_group| GroupRecord { shard, stored_group });
-    Ok(local_record.is_some_and(|local_record| local_record.precedence() > record.precedence()))
+    Ok(stored_group.is_some_and(|stored_group| !GroupRecord { shard, stored_group }.is_superseded_by(record)))
 }
 
 /// Returns whether this region has mirrored the commits listed in `report`, the group's status in its active

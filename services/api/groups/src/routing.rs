@@ -30,6 +30,10 @@ const GROUP_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 const REMOTE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a region has not responded after this delay, the query is also relayed through the other regions.
 const DELAY_BEFORE_RELAY: Duration = Duration::from_millis(300);
+/// Timeout for asking a region about a missing group. To load the group, that region may wait for a third one.
+const SEARCH_TIMEOUT: Duration = REMOTE_QUERY_TIMEOUT.saturating_mul(2);
+/// After a failed search, the region is not searched for this many times as long as the failure took.
+const SILENT_REGION_PAUSE_FACTOR: u32 = 3;
 /// Timeout for a heartbeat that is forwarded to the home, so that a frozen node does not use up the member's session.
 const FORWARDED_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -200,8 +204,7 @@ impl GroupManager {
         v1::AskGroupResponse { answer: Some(response), in_region: target_region_id }
     }
 
-    /// Waits, up to a timeout, until the other regions know of a global group. A member that joins in a region that
-    /// does not yet know of the group would create a regional group instead.
+    /// Waits, up to a timeout, until the other regions have mirrored a global group, so that they can take it over.
     pub(crate) async fn wait_for_group_propagation(&self, id: &GroupId) {
         if is_covered(self, id) || self.gateway().dry_run().is_some() {
             return;
@@ -235,6 +238,24 @@ impl GroupManager {
         .await
     }
 
+    /// Like [`Self::query_group_statuses`], but reports a region as unreachable at once if such a query has just failed
+    /// there. Otherwise a request that covers many missing groups would wait for a lost region once for each.
+    pub(crate) async fn query_responsive_regions(&self, id: &GroupId) -> RegionStatuses {
+        join_all(self.other_regions_storing_stream(id).into_iter().map(|region| async move {
+            let start = Instant::now();
+            if self.silent_regions().lock().get(&region).is_some_and(|until| start < *until) {
+                return (region, Err(RegionUnreachable));
+            }
+            let status = self.query_group_status_within(region, id, 0, SEARCH_TIMEOUT).await;
+            if status.is_err() {
+                let until = Instant::now() + start.elapsed() * SILENT_REGION_PAUSE_FACTOR;
+                self.silent_regions().lock().insert(region, until);
+            }
+            (region, status)
+        }))
+        .await
+    }
+
     /// Returns a region's report on a group, or `None` if the region is unreachable or has no such group.
     pub(crate) async fn group_status_in(&self, region: RegionId, id: &GroupId) -> Option<RemoteGroupStatus> {
         self.query_group_status(region, id, 0)
@@ -250,14 +271,21 @@ impl GroupManager {
         id: &GroupId,
         active_region_id: u32,
     ) -> Result<Option<RemoteGroupStatus>, RegionUnreachable> {
+        self.query_group_status_within(region, id, active_region_id, REMOTE_QUERY_TIMEOUT).await
+    }
+
+    async fn query_group_status_within(
+        &self,
+        region: RegionId,
+        id: &GroupId,
+        active_region_id: u32,
+        timeout: Duration,
+    ) -> Result<Option<RemoteGroupStatus>, RegionUnreachable> {
         let name = self.catalog().state().region(region).ok_or(RegionUnreachable)?.name.to_string();
         let operation = Ask::Get(v1::GetGroupRequest::default());
         let request =
             v1::AskGroupRequest { works_in: active_region_id, ..build_coordinator_request(id, operation) };
-        match Box::pin(self.ask_region(region, request, REMOTE_QUERY_TIMEOUT))
-            .await
-            .ok_or(RegionUnreachable)?
-        {
+        match Box::pin(self.ask_region(region, request, timeout)).await.ok_or(RegionUnreachable)? {
             Answer::Group(v1::CreateGroupResponse { group: Some(group), .. }) => {
                 Ok(Some(RemoteGroupStatus {
                     is_active: group.active_region == name,

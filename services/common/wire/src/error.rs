@@ -177,7 +177,7 @@ reasons! {
     /// The node does not currently know a leader for the shard.
     NotLeader = "NOT_LEADER" => Unavailable:
         "Retry the request. An election takes a second or two.",
-    /// The node is starting, stopping or not yet part of a cluster.
+    /// The node is starting, stopping or not yet part of a cluster, or its region lacks state that the request needs.
     NotReady = "NOT_READY" => Unavailable:
         "Retry the request, or use another node.",
     /// The connection reached its maximum age, which limits how long an old certificate stays in use.

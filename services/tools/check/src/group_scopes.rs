@@ -52,7 +52,7 @@ async fn gather_tenant(
         let GroupSummary { stream: Some(stream), group, active_region, .. } = group else { continue };
         let name = format!("{}/{}@{group}", stream.tenant, stream.stream);
         if is_global {
-            global.insert(name, (stream.stream, group));
+            global.insert(name, (stream.stream, group, active_region));
         } else {
             let regions = scopes.regional.entry(name).or_default();
             // A node before release 0.3.0 lists its own region's groups for every region.
@@ -61,11 +61,19 @@ async fn gather_tenant(
             }
         }
     }
+    // A regional group can exist beside a global one if their regions were disconnected when one was created.
+    for (name, (.., active_region)) in &global {
+        if let Some(regions) =
+            scopes.regional.get_mut(name).filter(|regions| !regions.contains(active_region))
+        {
+            regions.push(active_region.clone());
+        }
+    }
     let can_lease = facts.overview.feature_level >= FeatureLevel::V0_4.number()
         && regions.len() + facts.overview.witnesses.len() >= MIN_LEASE_VOTERS;
     // The groups of a tenant that survives a region are fenced without the setting.
     if can_lease && tenant.survival_status.is_none() {
-        for (name, (stream, group)) in global {
+        for (name, (stream, group, _)) in global {
             if Box::pin(admin.get_group(&stream, &group)).await.is_ok_and(|group| !group.majority_lease) {
                 scopes.without_lease.push(name);
             }

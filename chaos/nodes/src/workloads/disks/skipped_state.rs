@@ -100,9 +100,14 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     // Each remedy that the refusal names must work.
     let remedy = cluster.plan.seed % 3;
     if remedy == 2 {
-        cluster.command(to, &format!("region remove {from} --force --yes")).await.require_success()?;
+        let removal = cluster.command(to, &format!("region remove {from} --force --yes")).await;
+        let is_reported = removal.stderr.contains(&format!("region {to} will use its incomplete copy"));
+        removal.require_success()?;
         while covered_cursor(context, to).await.is_err() {}
-        context.count("skipped state: resolved by a removal");
+        context.count(match is_reported {
+            true => "skipped state: reported by the removal",
+            false => "skipped state: removed without an incomplete copy",
+        });
         return Ok(());
     }
     if remedy == 1 {

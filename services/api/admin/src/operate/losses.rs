@@ -3,13 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use futures::future::join_all;
 use meridian_metadata::catalog::{
     Catalog, CatalogChange, CatalogError, Command, FeatureLevel, RegionRemovalStep,
 };
+use meridian_reads::log_ends::SURVEY_TIMEOUT;
+use meridian_reads::reads::ReadRouter;
 use meridian_reads::skipped_history::uncovered_ranges;
+use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::tier_coverage::{intersect_ranges, subtract_ranges, tiered_ranges};
 use meridian_types::{Hlc, Lane, NodeId, Offset, Partition, RegionId, Seq, ShardId, Timestamp, writer_name};
 use meridian_wire::v1;
+use meridian_wire::v1::consequence::Kind;
+use tokio::time::timeout;
 
 use super::drain::{LogEndsByNode, gaps_held_only_by, node_log_reports_from_wire};
 use super::tier_drain::{TierGaps, is_archived_in, may_lose_end, retains_less_history};
@@ -51,14 +57,48 @@ pub(super) fn forced_removal_consequences(
 }
 
 /// Reports everything that forcing the removal of `region` loses or weakens.
-pub(super) fn removal_report(
+pub(super) async fn removal_report(
+    reads: &ReadRouter,
     catalog: &Catalog,
     region: RegionId,
     survey: &LogEndsByNode,
     now: Timestamp,
 ) -> Result<v1::RemovalLosses, CatalogError> {
-    let consequences = forced_removal_consequences(catalog, region, now)?;
+    let mut consequences = forced_removal_consequences(catalog, region, now)?;
+    consequences.splice(0..0, Box::pin(incomplete_copies(reads, catalog, region, survey)).await);
     Ok(v1::RemovalLosses { consequences, ..compute_removal_losses(catalog, region, survey) })
+}
+
+/// Reports the regions that refuse to use their copy of the group state of `region`, because the removal ends that refusal.
+async fn incomplete_copies(
+    reads: &ReadRouter,
+    catalog: &Catalog,
+    region: RegionId,
+    survey: &LogEndsByNode,
+) -> Vec<v1::Consequence> {
+    let (query, mut checks) =
+        (&StateRowQuery { max_rows_per_shard: 1, ..StateRowQuery::default() }, Vec::new());
+    for (node, report) in node_log_reports_from_wire(survey) {
+        let Some(holder) = catalog.node(node).and_then(|node| catalog.region(node.region)) else { continue };
+        for shard in report.shards.into_keys().filter(|shard| shard.origin.region == region) {
+            checks.push(Box::pin(async move {
+                let replica =
+                    timeout(SURVEY_TIMEOUT, reads.read_replica(Some(node), shard, query)).await.ok()?.ok()?;
+                replica.check_complete(catalog, holder.origin()).err().map(|_| &holder.name)
+            }));
+        }
+    }
+    let holders: BTreeSet<_> = join_all(checks).await.into_iter().flatten().collect();
+    let name = catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default();
+    let consequence = |holder| v1::Consequence {
+        kind: Kind::DataErased.into(),
+        object: format!("region {holder}"),
+        message: format!(
+            "region {holder} will use its incomplete copy of the groups, queues and transactions of region {name}, so \
+             they can skip or repeat events and jobs"
+        ),
+    };
+    holders.into_iter().map(consequence).collect()
 }
 
 fn compute_removal_losses(catalog: &Catalog, region: RegionId, survey: &LogEndsByNode) -> v1::RemovalLosses {

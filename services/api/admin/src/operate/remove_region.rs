@@ -92,7 +92,7 @@ async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRe
             return Err(ApiError::new(Reason::NotReady, message).retry_after(REMOVAL_POLL_INTERVAL));
         }
     }
-    let losses = removal_report(&state, id, &reports, admin.clock().now())?;
+    let losses = removal_report(admin.reads(), &state, id, &reports, admin.clock().now()).await?;
     let step = RegionRemovalStep::Force { surviving_seqs: last_surviving_seqs(&state, id, &reports) };
     let row = commit_removal_step(admin, id, step).await?;
     if !admin.is_dry_run() {
@@ -117,7 +117,8 @@ pub(super) async fn get_region_removal(
     }
     if request.preview_force {
         let reports = query_log_ends(admin, |_| true, Some(region.id)).await;
-        response.losses = Some(removal_report(&state, region.id, &reports, admin.clock().now())?);
+        response.losses =
+            Some(removal_report(admin.reads(), &state, region.id, &reports, admin.clock().now()).await?);
     } else if let Some(removal) = region.removal {
         response.waiting_for =
             check_removal_can_advance(admin, region.id, removal).await.err().unwrap_or_default();

@@ -24,16 +24,21 @@ use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupSta
 pub(super) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which the active region of a global group queries the other regions.
 const REGION_QUERY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a provisional regional group looks for a global group that replaces it.
+const PROVISIONAL_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 impl GroupRequestContext<'_> {
-    /// Checks whether another region has taken over a global (or not yet created) group, or whether this region should
-    /// take over. A read-only request never triggers a takeover, so the group stays in its region while all its members
-    /// restart.
+    /// Checks whether another region has taken over a global, provisional or not yet created group, or whether this region
+    /// should take over. A read-only request never triggers a takeover, so the group stays in its region while all its
+    /// members restart.
     pub(super) async fn check_failover(&self, may_take_over: bool) -> Result<(), ApiError> {
         self.spawn_region_query()?;
         let active_region = {
             let mut state = self.state()?;
-            let is_regional = state.group.as_ref().is_some_and(|group| !group.is_global);
+            let regional = state.group.as_ref().filter(|group| !group.is_global);
+            let is_regional = regional.is_some_and(|group| {
+                !group.is_provisional || state.mirrored_rows_checked_at.elapsed() < PROVISIONAL_CHECK_INTERVAL
+            });
             let is_local = state.active_region == ActiveRegion::Local;
             let was_just_checked = state.mirrored_rows_checked_at.elapsed() < MAX_GLOBAL_GROUP_POLL_WAIT / 2;
             if is_regional && is_local || was_just_checked && !self.is_active_region_removed(&state) {
@@ -69,18 +74,14 @@ impl GroupRequestContext<'_> {
         let is_deleted_or_missing =
             group_record.as_ref().is_none_or(|group_record| group_record.stored_group.deleted);
         if is_deleted_or_missing && let ActiveRegion::Remote(region, _) = active_region {
-            // If no local log has the group, its rows either have not been mirrored yet or were removed after a
-            // deletion. Ask the active region which is the case.
-            let status = if group_record.is_none() {
-                self.manager.group_status_in(region, &self.id).await
-            } else {
-                None
-            };
-            if status.is_none_or(|status| !status.is_active) {
-                let mut state = self.state()?;
-                state.term = state.term.max(group_record.as_ref().map_or(0, GroupRecord::term));
-                state.active_region = ActiveRegion::Local;
+            // The group either has not been mirrored yet or was deleted. Ask the active region which is the case.
+            let status = self.manager.group_status_in(region, &self.id).await;
+            if status.is_some_and(|status| is_unmirrored_global_group(&status, group_record.as_ref())) {
+                return Ok(None);
             }
+            let mut state = self.state()?;
+            state.term = state.term.max(group_record.as_ref().map_or(0, GroupRecord::term));
+            state.active_region = ActiveRegion::Local;
             return Ok(group_record);
         }
         let Some(group_record) = group_record else { return Ok(None) };
@@ -198,42 +199,76 @@ impl GroupRequestContext<'_> {
         Ok(())
     }
 
-    /// Queries the other regions before a global group is created or gets its first local member, because those
-    /// regions' group records may not be mirrored here yet.
+    /// Queries the other regions before a group is created or reported as missing, or a global group gets its first local
+    /// member, because those regions' group records may not be mirrored here yet.
     ///
     /// # Errors
-    /// GROUP_EXISTS if a region has a regional group of that name, because the two groups would each handle all events.
+    /// GROUP_EXISTS if `creates_global` is set and a region has a regional group of that name, because the two groups
+    /// would each handle all events.
     pub(super) async fn query_regions_before_activation(&self, creates_global: bool) -> Result<(), ApiError> {
-        let is_first_start = {
+        let (exists, needs_query) = {
             let state = self.state()?;
-            match &state.group {
+            let needs_query = match &state.group {
                 Some(group) => {
                     group.is_global
                         && group.members.is_empty()
                         && state.active_region_queried_at.elapsed() >= REGION_QUERY_INTERVAL
                 }
-                None => creates_global && state.active_region == ActiveRegion::Local,
-            }
+                None => state.active_region == ActiveRegion::Local,
+            };
+            (state.group.is_some(), needs_query)
         };
-        if !is_first_start || self.is_covered() {
+        if !needs_query || self.is_covered() {
             return Ok(());
         }
-        let statuses = self.manager.query_group_statuses(&self.id, false).await;
+        let statuses = match exists || creates_global {
+            true => Box::pin(self.manager.query_group_statuses(&self.id, false)).await,
+            false => Box::pin(self.manager.query_responsive_regions(&self.id)).await,
+        };
         apply_region_statuses((self.manager, &self.coordinator), (&self.id, &self.group_cell), &statuses);
-        let same_name_groups = self.manager.same_name_groups(&self.id).await?;
+        let same_name_groups = match exists || creates_global {
+            true => Box::pin(self.manager.same_name_groups(&self.id)).await?,
+            false => BTreeMap::new(),
+        };
+        let mut active = find_active_region(&statuses, v1::GroupScope::Global);
+        let mut tombstone = None;
+        if !exists && !creates_global && self.state()?.term > 0 {
+            Box::pin(self.wait_until_rows_applied()).await?;
+            tombstone = Box::pin(self.manager.find_group(&self.id))
+                .await?
+                .filter(|record| record.stored_group.deleted);
+            active.take_if(|(_, status)| !is_unmirrored_global_group(status, tombstone.as_ref()));
+        }
         let mut state = self.state()?;
         state.active_region_queried_at = Instant::now();
-        if state.group.is_some() {
+        if let Some(group) = &mut state.group {
+            // The tombstone of another region's regional group would hide this group there, so that it could not fail over.
+            let tombstones =
+                same_name_groups.values().filter(|record| record.stored_group.deleted && !record.is_global());
+            if let Some(term) = tombstones.map(GroupRecord::term).max()
+                && group.is_global
+                && term >= group.effective_term()
+            {
+                group.min_term = term + 1;
+                self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
+            }
             return Ok(());
         }
-        if let Some((_, status)) = find_active_region(&statuses, v1::GroupScope::Region) {
+        if creates_global && let Some((_, status)) = find_active_region(&statuses, v1::GroupScope::Region) {
             return Err(regional_group_exists_error(&status.group.active_region, &self.id.name));
         }
-        if let Some((region, _)) = find_active_region(&statuses, v1::GroupScope::Global)
+        state.deleted_global_term = tombstone.as_ref().map_or(0, GroupRecord::deleted_global_term);
+        state.may_exist_elsewhere = statuses.iter().any(|(_, status)| match status {
+            Ok(status) => {
+                status.as_ref().is_some_and(|status| status.group.scope() == v1::GroupScope::Global)
+            }
+            Err(RegionUnreachable) => true,
+        });
+        if let Some((region, _)) = active
             && state.active_region == ActiveRegion::Local
         {
             state.active_region = ActiveRegion::Remote(region, Instant::now());
-        } else {
+        } else if creates_global {
             state.term = state.term.max(highest_group_term(&same_name_groups, &statuses));
         }
         Ok(())
@@ -289,6 +324,13 @@ fn group_last_active_at(group: &v1::Group) -> Option<Instant> {
     }
     let idle_time = Duration::from_millis(group.queue_idle_ms);
     Instant::now().checked_sub(TAKEOVER_TIMEOUT).filter(|_| idle_time >= TAKEOVER_TIMEOUT)
+}
+
+/// Whether a region runs a global group other than the one whose `tombstone` this region has.
+fn is_unmirrored_global_group(status: &RemoteGroupStatus, tombstone: Option<&GroupRecord>) -> bool {
+    status.is_active
+        && status.group.scope() == v1::GroupScope::Global
+        && tombstone.is_none_or(|tombstone| tombstone.stored_group.created_ms != status.group.created_ms)
 }
 
 /// Finds a region that reports itself as active for a group of this scope.

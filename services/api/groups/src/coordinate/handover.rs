@@ -142,7 +142,7 @@ impl GroupRequestContext<'_> {
     }
 
     /// Whether an unfinished transaction has offsets for the group. Boxed, because calls to coordinators are recursive.
-    fn has_pending_transaction(&self) -> BoxFuture<'_, Result<bool, ApiError>> {
+    pub(super) fn has_pending_transaction(&self) -> BoxFuture<'_, Result<bool, ApiError>> {
         async move {
             let ask = Some(v1::transaction_request::Ask::MovingGroup(self.id.name.clone()));
             let request = v1::TransactionRequest { ask, ..v1::TransactionRequest::default() };

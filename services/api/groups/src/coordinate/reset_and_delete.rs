@@ -1,13 +1,12 @@
 //! Resets and deletes a group or work queue, after checking that no member or worker is using it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_coordination::group::Group;
 use meridian_coordination::queue::Queue;
-use meridian_coordination::stored::group_tombstone_row;
 use meridian_storage::StateRow;
 use meridian_types::Cursor;
 use meridian_wire::{ApiError, Reason};
@@ -129,15 +128,25 @@ impl GroupRequestContext<'_> {
         self.wait_until_write_committed(last_ticket).await?;
         wait_until_commits_applied(&self.coordinator.shard_leader).await?;
         let progress = progress_rows(self.manager, &self.id, self.coordinator.shard_leader.id.into()).await?;
+        let is_global = self.state()?.group.as_ref().is_some_and(|group| group.is_global);
+        let others = if is_global {
+            Box::pin(self.manager.same_name_groups(&self.id)).await?
+        } else {
+            BTreeMap::new()
+        };
         let ticket = {
             let mut state = self.state()?;
             self.check_no_deletion_protection(state.group.as_ref())?;
             let group = self.require_unused_group(&mut state, "delete")?;
-            let (term, is_global) = (group.effective_term(), group.is_global);
-            (state.group, state.queue_state, state.term) = (None, None, term);
+            let (term, since) = (group.effective_term(), group.is_provisional.then_some(group.created_at));
+            // Only a higher term keeps hiding the provisional groups that this group has replaced.
+            if others.values().any(|other| other.term() == term && other.provisional_since() > since) {
+                group.min_term = term + 1;
+            }
             // Write the tombstone first, because a group that lost only its positions would restart from the
             // beginning.
-            let mut rows = vec![group_tombstone_row(&self.id, term, is_global)];
+            let (mut rows, term) = (vec![group.tombstone_row(&self.id)], group.effective_term());
+            (state.group, state.queue_state, state.term) = (None, None, term);
             rows.extend(progress.into_iter().map(|row| StateRow { key: row.key, value: Bytes::new() }));
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket

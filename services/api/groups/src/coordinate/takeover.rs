@@ -226,6 +226,7 @@ impl GroupRequestContext<'_> {
         {
             return Err(Obstacle::StillActive);
         }
+        Box::pin(self.end_transactions_of_replaced_group(&record)).await?;
         let needs_lease = record.stored_group.majority_lease;
         if needs_lease && self.manager.catalog().home_lease_held_since().is_none() {
             return Err(Obstacle::MajorityLease);
@@ -275,6 +276,21 @@ impl GroupRequestContext<'_> {
             return Box::pin(self.activate(&record, source, from, true)).await;
         }
         result
+    }
+
+    /// Aborts the transactions of this region's provisional group if `record` has replaced it. They would otherwise
+    /// commit its offsets to the group that is taken over.
+    async fn end_transactions_of_replaced_group(&self, record: &GroupRecord) -> Result<(), Obstacle> {
+        let own_shard = self.coordinator.shard_leader.id;
+        let own =
+            self.manager.read_group_record(&self.id, own_shard.into()).await?.map(|own| own.stored_group);
+        if own.is_some_and(|own| own.provisional && own.created_ms != record.stored_group.created_ms)
+            && self.has_pending_transaction().await?
+        {
+            abort_transactions_of_group(self.manager, own_shard.origin, &self.id).await?;
+            return Err(Obstacle::StillActive);
+        }
+        Ok(())
     }
 
     /// Succeeds if an inexact takeover may replace the handover that `obstacle` prevented.
@@ -328,7 +344,10 @@ impl GroupRequestContext<'_> {
                     let source = self.replica_with(handover).await?;
                     let record = self.manager.read_group_record(&self.id, source).await?;
                     let record = record.filter(|record| record.term() == handover.term);
-                    return Ok((record.ok_or(Obstacle::StillActive)?, source));
+                    let record = record.ok_or(Obstacle::StillActive)?;
+                    // `from` may have run a provisional group that the known one replaces.
+                    let is_replaced = record.stored_group.provisional && record.is_superseded_by(known);
+                    return if is_replaced { Err(Obstacle::Unavailable) } else { Ok((record, source)) };
                 }
                 // The mirror will show which region has the group.
                 (Status::HandedOver, _) => return Err(Obstacle::NotMirrored),
@@ -394,7 +413,7 @@ impl GroupRequestContext<'_> {
             if let Some(end) = end
                 && let Some(source) = self.wait_for_replica(shard, end, CATCH_UP_TIMEOUT).await
                 && let Some(record) = self.manager.read_group_record(&self.id, source).await?
-                && record.precedence() >= known.precedence()
+                && !record.is_superseded_by(&known)
             {
                 let has_moved = record.active_region(local_region) != from;
                 return if has_moved { Err(Obstacle::StillActive) } else { Ok((record, source)) };

@@ -63,7 +63,8 @@ impl GroupRequestContext<'_> {
         {
             let mut state = self.state()?;
             let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
-            group.make_global(highest_group_term(&mirrored_records, &statuses));
+            // A region that knows only the regional group would create a global one in the term after that group's.
+            group.make_global(highest_group_term(&mirrored_records, &statuses).max(group.effective_term()));
             self.record_home_term(group);
             self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
         }

@@ -98,6 +98,10 @@ pub struct GroupState {
     pub mirrored_rows_checked_at: Instant,
     /// When the other regions were last asked where the group is active.
     pub active_region_queried_at: Instant,
+    /// Whether the last such query left open that another region has a global group of this name.
+    pub may_exist_elsewhere: bool,
+    /// The term in which a global group of this name was deleted, as of that query.
+    pub deleted_global_term: u64,
     /// Identifies the group's most recent log write, so that callers can wait for its commit.
     pub last_write_ticket: WriteTicket,
     /// The group's last write when it was offered to another region, and a seq that covers that write.
@@ -126,6 +130,8 @@ impl GroupState {
             active_region,
             mirrored_rows_checked_at: now,
             active_region_queried_at: now,
+            may_exist_elsewhere: false,
+            deleted_global_term: 0,
             last_write_ticket,
             offered_seq: None,
             handover_blocked: None,

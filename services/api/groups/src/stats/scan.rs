@@ -23,7 +23,7 @@ use meridian_wire::v1;
 
 use super::rows::{ROWS_PER_PAGE, RowPageSource, RowReader, ShardUnreadable};
 use crate::lag::lag_origins;
-use crate::lookup::{GroupRecord, is_group_record_superseded};
+use crate::lookup::GroupRecord;
 use crate::runtime::coordinator::GroupCell;
 
 const MAX_CONCURRENT_SHARD_SCANS: usize = 8;
@@ -229,7 +229,7 @@ impl GroupScan<'_> {
         for shard in self.other_shards_of_group(id, record) {
             if let Ok(Some(row)) = reader.next_row(shard, &key, ROWS_PER_PAGE).await
                 && let Some(stored_group) = decode_group(&row.value)
-                && is_group_record_superseded(record, &[GroupRecord { shard, stored_group }])
+                && record.is_superseded_by(&GroupRecord { shard, stored_group })
             {
                 return true;
             }
@@ -239,14 +239,14 @@ impl GroupScan<'_> {
 
     /// Returns the other shards that may have a record of the same group.
     fn other_shards_of_group(&self, id: &GroupId, record: &GroupRecord) -> Vec<ShardId> {
-        let (own_origin, is_global) =
-            (record.shard.origin, record.stored_group.scope() == v1::GroupScope::Global);
+        let (own_origin, group) = (record.shard.origin, &record.stored_group);
+        let may_move = group.scope() == v1::GroupScope::Global || group.provisional;
         // A failover domain, even one that has since been deleted, may have adopted a regional group in another region.
         let homes = self.catalog.homes();
         let may_be_adopted = homes.domain_revision() > 0 && homes.home_of_any_stream(id.stream).is_some();
         self.catalog
             .regions()
-            .filter(|region| is_global || may_be_adopted || region.id == own_origin.region)
+            .filter(|region| may_move || may_be_adopted || region.id == own_origin.region)
             .flat_map(|region| region.origins())
             .filter(|origin| *origin != own_origin)
             .filter_map(|origin| self.catalog.shard_of_group(origin, id.tenant, &id.name))

@@ -201,7 +201,7 @@ impl Tombstones {
     pub fn apply(&self, shard: ShardId, row: StateRow) -> StateRow {
         let Some((id, record)) = parse_record(shard, &row) else { return row };
         let mut tombstones = self.0.get(&id).into_iter().flatten();
-        match tombstones.rfind(|other| is_group_record_superseded(&record, std::slice::from_ref(*other))) {
+        match tombstones.rfind(|other| record.is_superseded_by(other)) {
             Some(tombstone) => {
                 StateRow { key: row.key, value: tombstone.stored_group.encode_to_vec().into() }
             }

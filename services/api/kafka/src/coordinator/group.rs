@@ -672,12 +672,13 @@ impl<C: Caller> Group<C> {
     }
 
     /// Removes this region's members, because the group is active in another region. One member's credentials are kept
-    /// in `pending_join`, as a client that is waiting to join.
-    fn enter_standby(self: &Arc<Self>, proxy: &ProxyMember) {
+    /// in `pending_join`, as a client that is waiting to join. Losing any stream removes them, so that they fetch its
+    /// offsets again. Waiting for a stream removes them only if it is their first.
+    fn enter_standby(self: &Arc<Self>, proxy: &ProxyMember, was_active: bool) {
         let mut state = self.state.lock();
         let deciding_stream =
             state.member_contexts.values().filter_map(|context| context.streams.keys().next()).min();
-        if deciding_stream == Some(&proxy.stream) {
+        if deciding_stream.is_some_and(|stream| was_active || *stream == proxy.stream) {
             let attached_context =
                 state.member_contexts.values().find(|context| context.caller.is_some()).cloned();
             state.pending_join = attached_context.map(|context| (Instant::now(), context));
@@ -712,6 +713,7 @@ async fn run_proxy_member<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMemb
         let origins = live_group.state.lock().subscribed_origins(proxy.stream);
         drop(live_group);
         last_caller = Some(caller.clone());
+        let was_active = matches!(proxy.status(), ProxyMemberStatus::Joined { .. });
         let result = tokio::select! {
             result = proxy.heartbeat(&caller, hosts, &origins, &mut session) => result,
             () = proxy.maybe_unneeded_signal.notified() => continue,
@@ -720,7 +722,7 @@ async fn run_proxy_member<C: Caller>(group: Weak<Group<C>>, proxy: Arc<ProxyMemb
         match result {
             Ok(()) => {
                 if proxy.status() == ProxyMemberStatus::Standby {
-                    live_group.enter_standby(&proxy);
+                    live_group.enter_standby(&proxy, was_active);
                 }
                 drop(live_group);
                 tokio::time::sleep(MIN_HEARTBEAT_INTERVAL).await;

@@ -1,0 +1,176 @@
+//! Starts Kafka consumers in a region that has not mirrored their global group. They must not skip its backlog.
+
+use std::time::Duration;
+
+use meridian_sdk::{Event, PublisherOptions};
+use meridian_sim_hosts::control::{Fault, Impairment, inject};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::{SETTLING_TIME, operate};
+use crate::context::Context;
+use crate::kafka::{Client, Error, Member, RETRY_BACKOFF, TopicPartition};
+use crate::violation::Invariant::*;
+use crate::violation::Violation;
+
+const STREAM: &str = "unmirrored";
+/// The offset that each global group has committed.
+const PROCESSED: i64 = 2;
+/// The offset at which a new consumer with `auto.offset.reset=latest` starts.
+const END: i64 = 6;
+const ISOLATION_TIME: Duration = Duration::from_secs(50);
+/// The time in which a reconnected region must have given up its own group.
+const REPLACEMENT_TIME: Duration = Duration::from_secs(30);
+
+struct Scenario<'a> {
+    context: &'a Context,
+    /// The region that creates the global groups.
+    active: &'static str,
+    /// The region that has not mirrored them.
+    unaware: &'static str,
+    partition: TopicPartition,
+}
+
+pub async fn run(context: &Context) -> Result<(), Violation> {
+    // Ties between regions depend on their order.
+    let first = usize::from(rand::random::<bool>());
+    let (active, unaware) = (context.regions()[first], context.regions()[1 - first]);
+    let partition = TopicPartition { topic: format!("{active}.{STREAM}"), index: 0 };
+    let scenario = Scenario { context, active, unaware, partition };
+    context.command(active, &format!("stream create {STREAM} --partitions 1")).await?;
+    let published: Result<(), Box<dyn std::error::Error>> = async {
+        let client = context.client(active);
+        let publisher = Box::pin(client.publisher(STREAM, PublisherOptions::default())).await?;
+        for number in 0..END {
+            publisher.send(Event::new(number.to_string())).await?.await?;
+        }
+        Ok(())
+    }
+    .await;
+    published.map_err(|error| Progress.violated(format!("cannot publish to {STREAM}: {error}")))?;
+    Box::pin(scenario.behind_a_paused_link()).await?;
+    Box::pin(scenario.in_an_isolated_region()).await?;
+    Box::pin(scenario.after_an_overwritten_deletion()).await
+}
+
+fn failed(error: Error) -> Violation {
+    Progress.violated(format!("a Kafka request for a group of {STREAM} failed: {error}"))
+}
+
+fn check_resumes_at(group: &str, offset: i64, expected: i64) -> Result<(), Violation> {
+    if offset == expected {
+        return Ok(());
+    }
+    Err(LossesAreReported.violated(format!("group {group} resumes at offset {offset}, not at {expected}")))
+}
+
+impl Scenario<'_> {
+    fn kafka(&self, region: &'static str) -> Client<'_> {
+        Client::new(self.context, region)
+    }
+
+    async fn create_global(&self, region: &'static str, group: &str, offset: i64) -> Result<(), Violation> {
+        self.context.command(region, &format!("group create {STREAM} {group} --scope global")).await?;
+        self.commit(region, group, offset).await
+    }
+
+    async fn commit(&self, region: &'static str, group: &str, offset: i64) -> Result<(), Violation> {
+        self.kafka(region).commit_offset(group, &self.partition, offset).await.map_err(failed)
+    }
+
+    async fn check_offset(&self, group: &str, expected: i64) -> Result<(), Violation> {
+        let offset = self.kafka(self.unaware).committed_offset(group, &self.partition).await;
+        check_resumes_at(group, offset.map_err(failed)?, expected)
+    }
+
+    /// Joins in the unaware region, as soon as the group is active there.
+    async fn join(&self, group: &str) -> Member<'_> {
+        loop {
+            match Member::join(self.kafka(self.unaware), group, self.partition.clone()).await {
+                Ok(member) => return member,
+                Err(_) => sleep(RETRY_BACKOFF).await,
+            }
+        }
+    }
+
+    async fn set_links(&self, verb: &str) -> Result<(), Violation> {
+        for from in self.context.regions().iter().filter(|region| **region != self.unaware) {
+            operate(self.context, Progress, &format!("link {verb} {from} {}", self.unaware)).await?;
+        }
+        sleep(SETTLING_TIME).await;
+        Ok(())
+    }
+
+    /// The region can ask the others, so it must not start a group of its own.
+    async fn behind_a_paused_link(&self) -> Result<(), Violation> {
+        self.set_links("pause").await?;
+        self.create_global(self.active, "paused", PROCESSED).await?;
+        self.check_offset("paused", PROCESSED).await?;
+        let (member, resumed) = tokio::join!(self.join("paused"), async {
+            sleep(SETTLING_TIME).await;
+            self.set_links("resume").await
+        });
+        resumed?;
+        self.context.count("unmirrored groups: found in another region");
+        check_resumes_at("paused", member.position, PROCESSED)
+    }
+
+    /// The region starts groups of its own, and must give them up for the older global ones.
+    async fn in_an_isolated_region(&self) -> Result<(), Violation> {
+        let (context, cluster) = (self.context, &self.context.cluster);
+        let inside = cluster.hosts(|node| node.region == self.unaware);
+        let outside = cluster.hosts(|node| node.region != self.unaware);
+        cluster.add_to_timeline(format_args!("{} is isolated", self.unaware));
+        for (from, to) in [(&inside, &outside), (&outside, &inside)] {
+            let impairment = Impairment { from: from[..].into(), to: to[..].into(), added_latency: None };
+            inject(Fault::Network(impairment, ISOLATION_TIME));
+        }
+        let healed_at = Instant::now() + ISOLATION_TIME;
+        for group in ["regional", "global", "deleted"] {
+            self.create_global(self.active, group, PROCESSED).await?;
+        }
+        context.command(self.active, &format!("group delete {STREAM} deleted --yes")).await?;
+        self.create_global(self.unaware, "global", END).await?;
+        self.commit(self.unaware, "regional", END).await?;
+        self.commit(self.unaware, "deleted", END).await?;
+        let mut member = self.join("regional").await;
+        assert!(Instant::now() < healed_at, "the groups are created during the isolation");
+
+        while member.position == END && Instant::now() < healed_at + REPLACEMENT_TIME {
+            if member.poll(1).await.is_err() {
+                member = self.join("regional").await;
+            }
+            sleep(RETRY_BACKOFF).await;
+        }
+        check_resumes_at("regional", member.position, PROCESSED)?;
+        sleep_until(healed_at + REPLACEMENT_TIME).await;
+        for is_restarted in [false, true] {
+            if is_restarted {
+                cluster.nodes_in(self.unaware).for_each(|node| node.kill());
+                sleep(2 * SETTLING_TIME).await;
+            }
+            self.check_offset("global", PROCESSED).await?;
+            self.check_offset("deleted", END).await?;
+        }
+
+        // The replaced group must not return when the global one is deleted.
+        context.command(self.active, &format!("group delete {STREAM} global --yes")).await?;
+        sleep(SETTLING_TIME).await;
+        context.count("unmirrored groups: replaced after an isolation");
+        self.check_offset("global", -1).await
+    }
+
+    /// One region takes a group over, deletes it, and reuses its name before the other has read the tombstone.
+    async fn after_an_overwritten_deletion(&self) -> Result<(), Violation> {
+        self.create_global(self.unaware, "reused", END).await?;
+        let delete = format!("group delete {STREAM} reused --yes");
+        while self.context.command(self.active, &delete).await.is_err() {
+            sleep(SETTLING_TIME).await;
+        }
+        self.commit(self.active, "reused", END).await?;
+        sleep(SETTLING_TIME).await;
+        self.check_offset("reused", -1).await?;
+        self.commit(self.unaware, "reused", PROCESSED).await?;
+        self.context.count("unmirrored groups: name reused after a deletion");
+        self.check_offset("reused", PROCESSED).await
+    }
+}

@@ -71,7 +71,7 @@ MEASURED = {
     "sim:placement": Budget(cpu=300, elapsed=200),
     "sim:conversions": Budget(cpu=300, elapsed=200),
     "sim:moves": Budget(cpu=520, elapsed=340),
-    "sim:features": Budget(cpu=1020, elapsed=710),
+    "sim:features": Budget(cpu=1050, elapsed=730),
     "sim:coverage": Budget(cpu=360, elapsed=210),
     "model:ordered-1": Budget(cpu=145, elapsed=125),
     "model:regional-1": Budget(cpu=145, elapsed=115),

@@ -405,6 +405,13 @@ fn features_refuse_incomplete_state_until_its_origin_is_removed() {
 }
 
 #[test]
+fn features_skip_nothing_in_a_region_that_has_not_mirrored_a_global_group() {
+    let counters = ["found in another region", "replaced after an isolation", "name reused after a deletion"];
+    let counters = counters.map(|counter| format!("unmirrored groups: {counter}"));
+    next_seed_reaches("2160181", &["unmirrored groups"], &counters.each_ref().map(String::as_str));
+}
+
+#[test]
 fn features_lose_a_confirmed_commit_if_incomplete_state_is_used() {
     assert!(simulator(&["mutants", "IncompleteStateUsed"], 0).contains("ConfirmedCommitsSurvive"));
 }

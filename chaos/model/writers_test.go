@@ -46,6 +46,9 @@ func (w *writer) sendBursts(ctx context.Context, sharesKeys bool, publish func([
 			return err
 		}
 		time.Sleep(burstInterval)
+		if w.isRestoringAgain.Load() {
+			time.Sleep(10 * burstInterval)
+		}
 	}
 	return nil
 }

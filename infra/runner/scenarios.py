@@ -118,6 +118,7 @@ NODE_SIMULATION_PARTS = {
     "conversions": ["conversions_"],
     "moves": ["moves_"],
     "features": ["features_"],
+    "groups": ["groups_"],
     "nodes": ["."],
 }
 
@@ -314,7 +315,7 @@ SLOW = [
     ),
     *(faults(*part) for part in split("faults", FAULTS, 8)),
     *map(simulation, ["coverage", "mutants"]),
-    *map(node_simulation, ["tiering", "placement", "conversions", "moves", "features"]),
+    *map(node_simulation, ["tiering", "placement", "conversions", "moves", "features", "groups"]),
     seeded(Step("sim:search:cores", 'make sim-cores FROM="${MERIDIAN_SEED:-}"', SIMULATED_FILES)),
     # The number of seeds ends the run, so that a faster machine runs no others.
     seeded(

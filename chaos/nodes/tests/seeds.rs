@@ -390,29 +390,29 @@ fn incomplete_state_is_resolved(seed: &str, remedy: &str) {
 }
 
 #[test]
-fn features_refuse_incomplete_state_until_the_region_catches_up() {
+fn groups_refuse_incomplete_state_until_the_region_catches_up() {
     incomplete_state_is_resolved("2155470", "resolved by catching up");
 }
 
 #[test]
-fn features_refuse_incomplete_state_but_fail_over_to_another_region() {
+fn groups_refuse_incomplete_state_but_fail_over_to_another_region() {
     incomplete_state_is_resolved("2155990", "resolved by another region");
 }
 
 #[test]
-fn features_refuse_incomplete_state_until_its_origin_is_removed() {
+fn groups_refuse_incomplete_state_until_its_origin_is_removed() {
     incomplete_state_is_resolved("2155616", "reported by the removal");
 }
 
 #[test]
-fn features_skip_nothing_in_a_region_that_has_not_mirrored_a_global_group() {
+fn groups_skip_nothing_in_a_region_that_has_not_mirrored_a_global_group() {
     let counters = ["found in another region", "replaced after an isolation", "name reused after a deletion"];
     let counters = counters.map(|counter| format!("unmirrored groups: {counter}"));
     next_seed_reaches("2160181", &["unmirrored groups"], &counters.each_ref().map(String::as_str));
 }
 
 #[test]
-fn features_lose_a_confirmed_commit_if_incomplete_state_is_used() {
+fn groups_lose_a_confirmed_commit_if_incomplete_state_is_used() {
     assert!(simulator(&["mutants", "IncompleteStateUsed"], 0).contains("ConfirmedCommitsSurvive"));
 }
 

@@ -196,11 +196,16 @@ impl Node {
 
     /// Takes effect when the node next starts.
     pub fn stop_holding_for_regions(&self) -> io::Result<()> {
-        let config = fs::read_to_string(self.config_path())?;
-        fs::write(
-            self.config_path(),
-            config.replacen("storage = {", "storage = { held_for_regions = '0B',", 1),
-        )
+        self.replace_in_config("storage = {", "storage = { held_for_regions = '0B',")
+    }
+
+    /// Takes effect when the node next starts.
+    pub fn stop_erasing_quickly(&self) -> io::Result<()> {
+        self.replace_in_config(", dropped_leaves_within = '10s'", "")
+    }
+
+    fn replace_in_config(&self, old: &str, new: &str) -> io::Result<()> {
+        fs::write(self.config_path(), fs::read_to_string(self.config_path())?.replacen(old, new, 1))
     }
 
     /// Each key starts with the region's name, so that no region can decrypt another's objects.

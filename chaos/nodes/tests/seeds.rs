@@ -405,8 +405,19 @@ fn groups_refuse_incomplete_state_until_its_origin_is_removed() {
 }
 
 #[test]
+fn groups_regain_the_commits_that_a_diverged_mirror_had_erased() {
+    next_seed_reaches("2162000", &["diverged mirror"], &["mirrors: erased commit restored"]);
+}
+
+#[test]
 fn groups_skip_nothing_in_a_region_that_has_not_mirrored_a_global_group() {
-    let counters = ["found in another region", "replaced after an isolation", "name reused after a deletion"];
+    let counters = [
+        "found in another region",
+        "replaced after an isolation",
+        "name reused after a deletion",
+        "changed in all regions",
+        "rewind interrupted",
+    ];
     let counters = counters.map(|counter| format!("unmirrored groups: {counter}"));
     next_seed_reaches("2160181", &["unmirrored groups"], &counters.each_ref().map(String::as_str));
 }

@@ -1,5 +1,6 @@
 //! Repairs, index rebuilds, imports and shard restores. These need a healthy cluster, so they run after the workloads.
 
+mod diverged_group;
 mod import;
 mod mirrors;
 mod moves;
@@ -31,6 +32,8 @@ use crate::violation::Violation;
 const TIME_LIMIT: Duration = Duration::from_secs(150);
 /// Enough for two scrubs, or for a write to reach all replicas.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
+/// Covers a purge of group state and the compaction of the volume.
+const ERASURE_TIME: Duration = Duration::from_secs(35);
 /// Covers two retention checks.
 const RETENTION_TIME: Duration = Duration::from_secs(25);
 /// The time in which a reader of a healthy cluster must catch up.
@@ -52,10 +55,11 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     }
     if options.hides_groups {
         let work = Box::pin(unmirrored_groups::run(context));
-        within(2 * TIME_LIMIT, context, Progress, "the use of unmirrored groups", work).await?;
+        within(4 * TIME_LIMIT, context, Progress, "the use of unmirrored groups", work).await?;
     }
     if options.diverges_mirrors {
-        in_time(context, Progress, "the mirror repair", Box::pin(mirrors::run(context))).await?;
+        within(2 * TIME_LIMIT, context, Progress, "the mirror repair", Box::pin(mirrors::run(context)))
+            .await?;
     }
     if let Some(scenario) = options.move_scenario {
         let work = Box::pin(moves::run(context, scenario));

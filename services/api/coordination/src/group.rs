@@ -222,6 +222,8 @@ pub struct Group {
     pub is_global: bool,
     /// Whether the group was created while another region may have had a global group of this name.
     pub is_provisional: bool,
+    /// Whether the positions have moved back, and the stream requires a confirmation of all regions that is still missing.
+    pub has_unconfirmed_rewind: bool,
     /// Whether requests to delete the group or its stream are rejected.
     pub deletion_protection: bool,
     /// Whether a region needs a majority's lease to serve this global group.
@@ -272,6 +274,7 @@ impl Group {
             filter: GroupFilter::default(),
             is_global,
             is_provisional: false,
+            has_unconfirmed_rewind: false,
             created_at,
             start_cursor,
             first_retained: None,

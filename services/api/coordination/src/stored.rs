@@ -187,6 +187,7 @@ impl Group {
             scope: group_scope_to_wire(self.is_global).into(),
             created_ms: self.created_at.0,
             provisional: self.is_provisional,
+            unconfirmed_rewind: self.has_unconfirmed_rewind,
             start: self.start_cursor.to_bytes().into(),
             first_retained: self.first_retained.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
             start_compaction_generation: self.start_compaction_generation,
@@ -238,6 +239,7 @@ impl Group {
         group.deletion_protection = stored.deletion_protection;
         group.majority_lease = stored.majority_lease;
         group.is_provisional = stored.provisional;
+        group.has_unconfirmed_rewind = stored.unconfirmed_rewind;
         group.filter = GroupFilter::from_stored(&stored.filter);
         group.home_term = stored.home_term;
         group.start_compaction_generation = stored.start_compaction_generation;
@@ -357,6 +359,16 @@ mod tests {
         assert_eq!(group.tombstone_row(&id).value[..], [8, 1, 16, 1, 24, 2, 32, 40, 144, 1, 1]);
         let row = group.encode_row(&id).value;
         assert!(row.ends_with(&[144, 1, 1]));
+        assert_eq!(Group::from_rows(&decode_group(&row).unwrap(), &[], Instant::now()), Some(group));
+    }
+
+    #[test]
+    fn unconfirmed_rewind_keeps_its_format() {
+        let id = GroupId { tenant: TenantId(3), name: "billing".into(), stream: StreamId(9) };
+        let mut group = Group::new(1, true, Timestamp(40), Cursor::start(id.stream));
+        group.has_unconfirmed_rewind = true;
+        let row = group.encode_row(&id).value;
+        assert!(row.ends_with(&[152, 1, 1]));
         assert_eq!(Group::from_rows(&decode_group(&row).unwrap(), &[], Instant::now()), Some(group));
     }
 

@@ -16,10 +16,11 @@ use meridian_reads::state_rows::StateRowQuery;
 use meridian_region::LeaderLocation;
 use meridian_storage::StateRow;
 use meridian_types::{Origin, ShardId, TenantId};
-use meridian_wire::ApiError;
+use meridian_wire::v1::ask_group_request::Ask;
+use meridian_wire::{ApiError, v1};
 use tokio::time::{Instant, sleep};
 
-use super::errors::{commit_error_to_api, not_leader_error};
+use super::errors::{commit_error_to_api, invalid_argument, not_leader_error};
 use super::lookup::wait_until_commits_applied;
 use crate::content_keys::drop_unused_keys;
 use crate::manager::GroupManager;
@@ -95,6 +96,38 @@ pub(crate) async fn remove_tenant_rows(
 /// Compacts a shard's rows, however few are obsolete.
 pub(crate) async fn rewrite_group_rows(manager: &GroupManager, shard: ShardId) -> Result<(), ApiError> {
     compact(manager, shard, None).await
+}
+
+/// Has the leader of this region's shard `number` write all its rows again.
+///
+/// # Errors
+/// A temporary error if the shard has no leader, or cannot write.
+pub async fn request_rewrite(manager: &GroupManager, number: u32) -> Result<(), ApiError> {
+    match manager.region().leader_location(local_shard(manager, number)?) {
+        LeaderLocation::Local(_) => Box::pin(rewrite_led_shard(manager, number)).await,
+        LeaderLocation::Remote(node) => {
+            let request = v1::AskGroupRequest { ask: Some(Ask::RewriteShard(number)), ..Default::default() };
+            manager.send_to_node(node, &request).await.map(drop)
+        }
+        LeaderLocation::NoLeader => Err(not_leader_error()),
+    }
+}
+
+pub(crate) async fn rewrite_led_shard(manager: &GroupManager, number: u32) -> Result<(), ApiError> {
+    let shard = local_shard(manager, number)?;
+    // A tenant move may be waiting for the repair that asks for this, and its unfinished copy cannot be compacted.
+    if manager.catalog().state().has_staged_rows(shard.no) {
+        return Ok(());
+    }
+    rewrite_group_rows(manager, shard).await
+}
+
+fn local_shard(manager: &GroupManager, number: u32) -> Result<ShardId, ApiError> {
+    let origin = manager.shard_host().local_origin();
+    let shard = manager.catalog().state().shards_of(origin).find(|shard| u32::from(shard.no.0) == number);
+    shard.ok_or_else(|| {
+        invalid_argument(format!("this region has no shard {number}; see `meridian shard list`"))
+    })
 }
 
 async fn compact(

@@ -3,6 +3,7 @@
 //! A response is sent only after the state that it reports is committed and, in a failover domain, confirmed.
 
 mod adoption;
+mod all_regions;
 mod colocation;
 mod commit;
 mod dry_run;
@@ -320,7 +321,7 @@ impl GroupManager {
                     .await
                     .map(Answer::GroupTerm)
             }
-            Ask::Transaction(_) | Ask::KafkaMembership(_) | Ask::ContentKey(_) => {
+            Ask::Transaction(_) | Ask::KafkaMembership(_) | Ask::ContentKey(_) | Ask::RewriteShard(_) => {
                 Err(invalid_argument("invalid request: this operation must not specify a stream"))
             }
             Ask::Create(create) => call.create(&create).await.map(Answer::Group),
@@ -329,7 +330,7 @@ impl GroupManager {
             // not trigger further remote queries.
             Ask::Get(get) => {
                 if !request.check_unused_for.is_empty() {
-                    Box::pin(call.check_unused_for(&request.check_unused_for)).await?;
+                    Box::pin(call.check_may_rewind(&request.check_unused_for)).await?;
                 }
                 call.describe_group(get.stream.is_some()).await.map(Answer::Group)
             }
@@ -554,6 +555,10 @@ impl GroupRequestContext<'_> {
         let scope = if self.is_covered() { v1::GroupScope::Global } else { scope };
         let is_global = scope == v1::GroupScope::Global;
         let group_existed = state.group.is_some();
+        // This request skipped the query to the other regions, because this one was still on standby.
+        if !group_existed && state.may_exist_elsewhere && self.needs_all_regions() {
+            return Err(not_leader_error());
+        }
         let min_term = self.group_cell.domain_term.map_or(0, first_group_term);
         let (term, now) = (min_term.max(state.term + 1), self.manager.clock().now());
         let group =

@@ -28,6 +28,7 @@ pub(crate) fn is_temporary(error: &ApiError) -> bool {
         Reason::NotLeader
             | Reason::NotReady
             | Reason::ShardUnreachable
+            | Reason::NodeUnreachable
             | Reason::Overloaded
             | Reason::DeadlineExceeded
     )

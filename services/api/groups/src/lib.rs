@@ -26,6 +26,7 @@ pub mod queue;
 pub mod queue_service;
 pub mod region_failover;
 pub mod region_inventory;
+pub mod rejection_log;
 pub mod restriction;
 pub mod routing;
 pub mod runtime;
@@ -33,7 +34,6 @@ mod share_groups;
 pub mod stats;
 mod tenant_fence;
 pub mod tenant_move;
-pub mod transaction_log;
 pub mod transactions;
 
 pub use coordinate::handover::confirm_groups_active;

@@ -14,11 +14,11 @@ use meridian_wire::v1::consequence::Kind;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::rejection_log::RejectionLogger;
 use crate::runtime::catch_up::CatchUpEstimator;
 use crate::runtime::coordinator::Coordinators;
 use crate::runtime::home_nodes::HomeNodeSelector;
 use crate::runtime::last_stored::LatestHlcReader;
-use crate::transaction_log::TransactionFailureLogger;
 
 /// The offset that each unfinished search for a consumer's next event has reached, by the position at which it started.
 type LagScanProgress = Mutex<BTreeMap<(Lane, Offset), Offset>>;
@@ -30,7 +30,7 @@ struct GroupManagerState {
     silent_regions: Mutex<BTreeMap<RegionId, Instant>>,
     catch_up_estimator: CatchUpEstimator,
     lag_scan_progress: LagScanProgress,
-    transaction_failure_logger: TransactionFailureLogger,
+    rejection_logger: RejectionLogger,
 }
 
 /// Coordinates the groups, queues and transactions of the shards that this node leads, and forwards other requests.
@@ -52,7 +52,7 @@ impl GroupManager {
             silent_regions: Mutex::default(),
             catch_up_estimator: CatchUpEstimator::default(),
             lag_scan_progress: LagScanProgress::default(),
-            transaction_failure_logger: TransactionFailureLogger::default(),
+            rejection_logger: RejectionLogger::default(),
         };
         Self { gateway, state: ErasedArc::new(state) }
     }
@@ -117,8 +117,8 @@ impl GroupManager {
         &self.state.lag_scan_progress
     }
 
-    pub fn transaction_failure_logger(&self) -> &TransactionFailureLogger {
-        &self.state.transaction_failure_logger
+    pub fn rejection_logger(&self) -> &RejectionLogger {
+        &self.state.rejection_logger
     }
 }
 

@@ -7,6 +7,7 @@ use meridian_wire::v1::ask_group_response::Answer;
 use meridian_wire::v1::transaction_request::Ask as Operation;
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::compaction::rewrite_led_shard;
 use crate::manager::GroupManager;
 use crate::region_failover::attempt_move_here;
 
@@ -24,6 +25,9 @@ pub async fn handle_peer_group_request(
     let (tenant, stream) = (TenantId(request.tenant), StreamId(request.stream_id));
     let id = GroupId { tenant, name: request.group.clone(), stream };
     let response = match &request.ask {
+        Some(Ask::RewriteShard(number)) if is_same_region => {
+            Box::pin(rewrite_led_shard(manager, *number)).await.map(|()| Answer::ShardRewritten(true))
+        }
         _ if StreamName::new(id.name.as_str()).is_err() => {
             Err(ApiError::new(Reason::BadName, "invalid group name"))
         }

@@ -63,6 +63,10 @@ pub(crate) struct RegionUnreachable;
 /// A group's status in each other region. `Ok(None)` means that the region has no such group.
 pub(crate) type RegionStatuses = Vec<(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)>;
 
+pub(crate) fn unreachable_regions(statuses: &RegionStatuses) -> Vec<RegionId> {
+    statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region).collect()
+}
+
 impl GroupManager {
     /// Sends an operation to the group's coordinator, retrying with its successor if it does not respond. The operation
     /// may run twice if a coordinator dies before responding.
@@ -145,7 +149,11 @@ impl GroupManager {
         }
     }
 
-    async fn send_to_node(&self, node: NodeId, request: &v1::AskGroupRequest) -> Result<Answer, ApiError> {
+    pub(crate) async fn send_to_node(
+        &self,
+        node: NodeId,
+        request: &v1::AskGroupRequest,
+    ) -> Result<Answer, ApiError> {
         match self.reads().peers().query_group(node, request.clone()).await {
             Ok(response) => answer_or_error(response),
             Err(PeerError::Rejected(error)) => Err(error),
@@ -219,7 +227,7 @@ impl GroupManager {
     }
 
     /// Returns the other regions in which the group can be active: those that have nodes and store its stream.
-    fn other_regions_storing_stream(&self, id: &GroupId) -> BTreeSet<RegionId> {
+    pub(crate) fn other_regions_storing_stream(&self, id: &GroupId) -> BTreeSet<RegionId> {
         let (state, local_region) = (self.catalog().state(), self.shard_host().local_origin().region);
         let stream = state.stream(id.stream);
         let regions = state.nodes().map(|node| node.region).filter(|region| *region != local_region);

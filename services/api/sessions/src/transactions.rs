@@ -27,11 +27,7 @@ impl ProtocolSession {
             (transactional_id, self.0.publish_call.authenticated_gateway())
         {
             let principal = self.principal().map(ToString::to_string).unwrap_or_default();
-            self.0.group_manager.transaction_failure_logger().log_if_rejected(
-                &transactional_id,
-                &principal,
-                &result,
-            );
+            self.0.group_manager.rejection_logger().log_if_rejected(&transactional_id, &principal, &result);
         }
         result.map_err(|error| self.0.publish_call.record_rejection(error))
     }

@@ -227,6 +227,40 @@ impl fmt::Display for OnRegionsTimeout {
     }
 }
 
+/// The regions that must take part when a stream's group or queue is created, rewound or deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupChanges {
+    /// Those that respond in time. This is the default.
+    Reachable,
+    /// All that store the stream. Otherwise the request fails.
+    AllRegions,
+}
+
+impl Setting for GroupChanges {
+    const LABEL: &'static str = "meridian.group-changes";
+}
+
+impl FromStr for GroupChanges {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text {
+            "reachable" => Ok(Self::Reachable),
+            "all-regions" => Ok(Self::AllRegions),
+            _ => Err("expected all-regions or reachable"),
+        }
+    }
+}
+
+impl fmt::Display for GroupChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Reachable => "reachable",
+            Self::AllRegions => "all-regions",
+        })
+    }
+}
+
 /// How long a stream remembers an idempotency key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IdempotencyWindow(pub Duration);
@@ -288,6 +322,10 @@ mod tests {
         assert_eq!(labels_for(compact_and_delete), single_label("kafka.cleanup.policy", "compact,delete"));
         assert_eq!(labels_for(LogCompaction(false)), single_label("meridian.log-compaction", "off"));
         assert_eq!(labels_for(OnRegionsTimeout::Fail), single_label("meridian.on-regions-timeout", "fail"));
+        assert_eq!(
+            labels_for(GroupChanges::AllRegions),
+            single_label("meridian.group-changes", "all-regions")
+        );
         assert_eq!(labels_for(DeleteRetention(5)), single_label("kafka.delete.retention.ms", "5"));
         assert_eq!(labels_for(MinCompactionLag(5)), single_label("kafka.min.compaction.lag.ms", "5"));
         assert_eq!(labels_for(MaxCompactionLag(5)), single_label("kafka.max.compaction.lag.ms", "5"));

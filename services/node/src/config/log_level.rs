@@ -127,7 +127,7 @@ const RENAMED_LOG_TARGETS: &[(&str, &str)] = &[
     ("gateway::access", "admin::access"),
     ("gateway::admission::key_use", "gateway::admission::key_usage"),
     ("gateway::billing::watch", "metering::billing::gauges"),
-    ("gateway::gateway::transaction_log", "groups::transaction_log"),
+    ("gateway::gateway::transaction_log", "groups::rejection_log"),
     ("gateway::groups", "groups"),
     ("gateway::groups::ask", "groups::routing"),
     ("gateway::groups::coordinate::standing", "groups::coordinate::failover"),

@@ -1,6 +1,6 @@
 //! The data collected from a cluster for `meridian check`. Anything that could not be collected is absent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_connect::names::NodeNames;
 use meridian_node::config::NodeConfig;
@@ -16,6 +16,8 @@ pub struct GroupScopes {
     pub regional: BTreeMap<String, Vec<String>>,
     /// The global groups that have no majority lease. Empty if the cluster cannot grant such leases.
     pub without_lease: Vec<String>,
+    /// The streams, as tenant and name, that have a global group.
+    pub streams_with_global: BTreeSet<(String, String)>,
 }
 
 /// Everything collected about a cluster's regions and nodes.

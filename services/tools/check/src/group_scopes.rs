@@ -31,6 +31,7 @@ pub async fn gather_group_scopes(
         for tenant in join_all(requests).await.into_iter().flatten() {
             scopes.regional.extend(tenant.regional);
             scopes.without_lease.extend(tenant.without_lease);
+            scopes.streams_with_global.extend(tenant.streams_with_global);
         }
     }
     scopes
@@ -52,6 +53,7 @@ async fn gather_tenant(
         let GroupSummary { stream: Some(stream), group, active_region, .. } = group else { continue };
         let name = format!("{}/{}@{group}", stream.tenant, stream.stream);
         if is_global {
+            scopes.streams_with_global.insert((stream.tenant, stream.stream.clone()));
             global.insert(name, (stream.stream, group, active_region));
         } else {
             let regions = scopes.regional.entry(name).or_default();

@@ -10,6 +10,7 @@ use meridian_sdk::types::Partition;
 use meridian_sim_hosts::control::{Fault, inject};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::diverged_group::{DivergedGroup, FIRST_DIVERGED_GROUP_SEED};
 use super::transactions::{PartitionReader, Transactions, fetch_until};
 use super::{READ_TIMEOUT, SETTLING_TIME, operate};
 use crate::context::Context;
@@ -41,12 +42,19 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     let mut before_snapshot = streams.readers(regions, "the reader from before the snapshot");
     streams.write(regions).await;
     streams.require_all(&mut before_snapshot, Progress).await?;
+    let group = match cluster.plan.seed >= FIRST_DIVERGED_GROUP_SEED && cluster.plan.erases_quickly() {
+        true => Some(Box::pin(DivergedGroup::create(context)).await?),
+        false => None,
+    };
 
     cluster.add_to_timeline(format_args!("a snapshot is taken of {}, {}", origin.name(), streams.progress()));
     inject(Fault::SnapshotDisk(origin.host));
     let mut first_history = streams.readers(regions, "the reader of the mirrors' history");
     streams.write(regions).await;
     streams.require_all(&mut first_history, Progress).await?;
+    if let Some(group) = &group {
+        Box::pin(group.replace_commit()).await?;
+    }
 
     cluster.add_to_timeline(format_args!(
         "{} is rolled back and runs alone, {}",
@@ -79,6 +87,9 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     }
     for stream in streams.names() {
         operate(context, MirrorsAreRepaired, &format!("verify {stream} --wait 10s")).await?;
+    }
+    if let Some(group) = &group {
+        Box::pin(group.check_mirrors()).await?;
     }
     Ok(())
 }

@@ -1,14 +1,12 @@
 //! Lets the first region discard replaced group state that the second has not mirrored, and stops it while the second
 //! catches up. A failover must not continue from that incomplete copy.
 
-use std::time::Duration;
-
 use meridian_sdk::{Event, PublisherOptions};
 use meridian_sim_hosts::control::Exit;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::{SETTLING_TIME, operate};
+use super::{ERASURE_TIME, SETTLING_TIME, operate};
 use crate::context::Context;
 use crate::node::Node;
 use crate::violation::Invariant::*;
@@ -17,8 +15,6 @@ use crate::violation::Violation;
 /// Has `--survive region`, unlike the workloads' tenant.
 const SURVIVING_TENANT: &str = "survivor";
 const STREAM: &str = "skipped";
-/// Covers a purge and the compaction of the volume.
-const ERASURE_TIME: Duration = Duration::from_secs(35);
 /// Even one shard's share of these events exceeds what the limited link carries before the origin stops.
 const BACKLOG_EVENTS: usize = 64;
 const BACKLOG_EVENT_BYTES: usize = 32 << 10;

@@ -49,7 +49,9 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     published.map_err(|error| Progress.violated(format!("cannot publish to {STREAM}: {error}")))?;
     Box::pin(scenario.behind_a_paused_link()).await?;
     Box::pin(scenario.in_an_isolated_region()).await?;
-    Box::pin(scenario.after_an_overwritten_deletion()).await
+    Box::pin(scenario.after_an_overwritten_deletion()).await?;
+    Box::pin(scenario.with_changes_in_all_regions()).await?;
+    Box::pin(scenario.with_an_interrupted_rewind()).await
 }
 
 fn failed(error: Error) -> Violation {
@@ -114,9 +116,9 @@ impl Scenario<'_> {
         check_resumes_at("paused", member.position, PROCESSED)
     }
 
-    /// The region starts groups of its own, and must give them up for the older global ones.
-    async fn in_an_isolated_region(&self) -> Result<(), Violation> {
-        let (context, cluster) = (self.context, &self.context.cluster);
+    /// Isolates the unaware region, and returns when that ends.
+    fn isolate(&self) -> Instant {
+        let cluster = &self.context.cluster;
         let inside = cluster.hosts(|node| node.region == self.unaware);
         let outside = cluster.hosts(|node| node.region != self.unaware);
         cluster.add_to_timeline(format_args!("{} is isolated", self.unaware));
@@ -124,7 +126,13 @@ impl Scenario<'_> {
             let impairment = Impairment { from: from[..].into(), to: to[..].into(), added_latency: None };
             inject(Fault::Network(impairment, ISOLATION_TIME));
         }
-        let healed_at = Instant::now() + ISOLATION_TIME;
+        Instant::now() + ISOLATION_TIME
+    }
+
+    /// The region starts groups of its own, and must give them up for the older global ones.
+    async fn in_an_isolated_region(&self) -> Result<(), Violation> {
+        let (context, cluster) = (self.context, &self.context.cluster);
+        let healed_at = self.isolate();
         for group in ["regional", "global", "deleted"] {
             self.create_global(self.active, group, PROCESSED).await?;
         }
@@ -172,5 +180,56 @@ impl Scenario<'_> {
         self.commit(self.unaware, "reused", PROCESSED).await?;
         self.context.count("unmirrored groups: name reused after a deletion");
         self.check_offset("reused", PROCESSED).await
+    }
+
+    /// A confirmed rewind must survive a failover, and an isolated region must not start a group of its own.
+    async fn with_changes_in_all_regions(&self) -> Result<(), Violation> {
+        let context = self.context;
+        let update = format!("stream update {STREAM} --label meridian.group-changes=all-regions");
+        context.command(self.active, &update).await?;
+        self.create_global(self.active, "rewound", END).await?;
+        sleep(SETTLING_TIME).await;
+        self.set_links("pause").await?;
+        let rewind = || self.commit(self.active, "rewound", PROCESSED);
+        if rewind().await.is_err() {
+            self.set_links("resume").await?;
+            rewind().await?;
+            self.set_links("pause").await?;
+        }
+        self.create_global(self.active, "hidden", PROCESSED).await?;
+
+        let healed_at = self.isolate();
+        check_resumes_at("rewound", self.join("rewound").await.position, PROCESSED)?;
+        assert!(Instant::now() < healed_at, "the group fails over during the isolation");
+        // A consumer that uses `assign` reads its offset only once.
+        if let Ok(offset) = self.kafka(self.unaware).committed_offset("hidden", &self.partition).await {
+            check_resumes_at("hidden", offset, PROCESSED)?;
+        }
+        sleep_until(healed_at + REPLACEMENT_TIME).await;
+        self.set_links("resume").await?;
+        context.count("unmirrored groups: changed in all regions");
+        self.check_offset("hidden", PROCESSED).await
+    }
+
+    /// The regions are separated just after a rewind has taken effect. No coordinator may confirm its repetition.
+    async fn with_an_interrupted_rewind(&self) -> Result<(), Violation> {
+        let group = "interrupted";
+        self.create_global(self.active, group, END).await?;
+        let (result, healed_at) = tokio::join!(self.commit(self.active, group, PROCESSED), async {
+            let mut client = self.kafka(self.active);
+            while client.committed_offset(group, &self.partition).await.ok() != Some(PROCESSED) {}
+            self.isolate()
+        });
+        if result.is_err() {
+            self.context.cluster.nodes_in(self.active).for_each(|node| node.kill());
+            sleep(2 * SETTLING_TIME).await;
+            // A reset to a time resolves to a later offset when it is repeated.
+            if self.commit(self.active, group, PROCESSED + 1).await.is_ok() && Instant::now() < healed_at {
+                return Err(LossesAreReported.violated("a rewind is confirmed while a region is isolated"));
+            }
+            self.context.count("unmirrored groups: rewind interrupted");
+        }
+        sleep_until(healed_at + REPLACEMENT_TIME).await;
+        self.commit(self.active, group, PROCESSED + 1).await
     }
 }

@@ -9,8 +9,8 @@ use meridian_metadata::catalog::{
 use meridian_types::home::StreamHome;
 use meridian_types::limits::{BATCH_BYTES, event_bytes, message_bytes};
 use meridian_types::settings::{
-    CleanupPolicy, CompactionPolicy, LogCompaction, OnRegionsTimeout, Setting as _, SkipStalledAfter,
-    TieringPolicy,
+    CleanupPolicy, CompactionPolicy, GroupChanges, LogCompaction, OnRegionsTimeout, Setting as _,
+    SkipStalledAfter, TieringPolicy,
 };
 use meridian_types::{RegionId, StreamId, TenantId, counted, format_bytes, format_exact_duration};
 use meridian_wire::v1::consequence::Kind;
@@ -258,6 +258,12 @@ fn compare_settings(old: &StreamSettings, new: &StreamSettings, stream: &Object,
         |settings: &StreamSettings| OnRegionsTimeout::get(&settings.labels) == Some(OnRegionsTimeout::Fail);
     if fails_on_timeout(old) && !fails_on_timeout(new) {
         let effect = "acknowledge events when the wait for other regions times out";
+        report.add(Kind::GuaranteeWeakened, stream, effect);
+    }
+    let needs_all_regions =
+        |settings: &StreamSettings| GroupChanges::get(&settings.labels) == Some(GroupChanges::AllRegions);
+    if needs_all_regions(old) && !needs_all_regions(new) {
+        let effect = "let a region create, reset or delete groups without the other regions, so that they can skip events";
         report.add(Kind::GuaranteeWeakened, stream, effect);
     }
     if old.deletion_protection && !new.deletion_protection {

@@ -150,10 +150,12 @@ fn stream_updates() {
         labels: [("kafka.max.message.bytes".to_owned(), bytes.to_string())].into(),
         ..plain()
     };
-    let strict = StreamSettings {
-        labels: [("meridian.on-regions-timeout".to_owned(), "fail".to_owned())].into(),
+    let with_label = |key: &str, value: &str| StreamSettings {
+        labels: [(key.to_owned(), value.to_owned())].into(),
         ..plain()
     };
+    let strict = with_label("meridian.on-regions-timeout", "fail");
+    let all_regions = with_label("meridian.group-changes", "all-regions");
     let copies = |min_regions| StreamSettings { min_regions, ..plain() };
     let everywhere = || stored_in(&["us", "eu", "uk"]);
     for (old, new, expected) in [
@@ -168,6 +170,7 @@ fn stream_updates() {
         (plain(), StreamSettings { retention_bytes: Some(1024), ..plain() }, Some((DataErased, "1.0 KiB"))),
         (plain(), StreamSettings { partitions: 3, ..plain() }, Some((Irreversible, "from 2 to 3"))),
         (strict, plain(), Some((GuaranteeWeakened, "other regions times out"))),
+        (all_regions, plain(), Some((GuaranteeWeakened, "without the other regions"))),
         (copies(2), copies(0), Some((GuaranteeWeakened, "1 region instead of 2"))),
         (
             StreamSettings { deletion_protection: true, ..plain() },

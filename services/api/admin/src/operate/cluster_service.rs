@@ -329,7 +329,7 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
             Box::new(move |lane, offset| Box::pin(sequencer.clone().cut_before_record(lane, offset)));
         let lanes = super::repair_reads::remote_lane_reader(self.0.clone());
         let step = Box::pin(async {
-            super::repair_reads::remove_stale_values_before_rewind(&self.0, &request).await?;
+            super::repair_reads::prepare_rewind(&self.0, &request).await?;
             Box::pin(meridian_region::repair_mirrors(self.0.region(), request, &*publisher, &*cuts, &*lanes))
                 .await
         });

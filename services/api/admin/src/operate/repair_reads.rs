@@ -1,5 +1,6 @@
-//! Reads lanes for a mirror repair, which needs the diverged events that only a bucket still holds, and the mirrors' holes.
+//! Gives a mirror repair what the region lacks: the diverged events in buckets, the mirrors' holes, and group state.
 
+use meridian_groups::compaction::request_rewrite;
 use meridian_reads::excluded_commits::excluded_producer;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_reads::peers::PeerError;
@@ -17,8 +18,9 @@ pub(super) fn remote_lane_reader(admin: Admin) -> Box<RemoteLaneReader> {
     })
 }
 
-/// A rewind discards holes that may be the last trace of purged tombstones, so the origin must copy them first.
-pub(super) async fn remove_stale_values_before_rewind(
+/// A rewind discards holes that may be the last trace of purged tombstones, so the origin must copy them first. It also
+/// discards group state for which a mirror has deleted the older rows, so the origin must send its rows again.
+pub(super) async fn prepare_rewind(
     admin: &Admin,
     request: &v1::RepairMirrorsRequest,
 ) -> Result<(), ApiError> {
@@ -29,6 +31,7 @@ pub(super) async fn remove_stale_values_before_rewind(
         return Ok(());
     }
     for repair in &request.shards {
+        Box::pin(request_rewrite(admin.groups(), repair.number)).await?;
         for row in &repair.lanes {
             let lane = Lane::try_from(&row.lane.unwrap_or_default())?;
             if lane.origin == admin.reads().shard_host().local_origin() {

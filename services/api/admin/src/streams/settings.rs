@@ -5,9 +5,9 @@ use std::time::Duration;
 use meridian_metadata::catalog::{Catalog, ShardPooling, StreamSettings};
 use meridian_types::limits::PARTITIONS;
 use meridian_types::settings::{
-    CleanupPolicy, DeleteRetention, IdempotencyWindow, Labels, LocalRetention, LocalRetentionBytes,
-    LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCompactionLag, OnRegionsTimeout, Setting,
-    SkipStalledAfter, TieringPolicy,
+    CleanupPolicy, DeleteRetention, GroupChanges, IdempotencyWindow, Labels, LocalRetention,
+    LocalRetentionBytes, LogCompaction, MaxCompactionLag, MaxMessageBytes, MinCompactionLag,
+    OnRegionsTimeout, Setting, SkipStalledAfter, TieringPolicy,
 };
 use meridian_types::{RegionName, format_bytes, format_exact_duration, listed};
 use meridian_wire::{ApiError, Reason, v1};
@@ -81,6 +81,7 @@ fn validate_settings(
     MaxMessageBytes::validate(&settings.labels).map_err(invalid_argument)?;
     SkipStalledAfter::validate(&settings.labels).map_err(invalid_argument)?;
     OnRegionsTimeout::validate(&settings.labels).map_err(invalid_argument)?;
+    GroupChanges::validate(&settings.labels).map_err(invalid_argument)?;
     LogCompaction::validate(&settings.labels).map_err(invalid_argument)?;
     IdempotencyWindow::validate(&settings.labels).map_err(invalid_argument)?;
     ShardPooling::validate(&settings.labels).map_err(invalid_argument)?;

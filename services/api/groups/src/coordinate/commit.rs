@@ -33,8 +33,16 @@ impl GroupRequestContext<'_> {
         if metadata.values().any(|note| plaintext_note_bytes(note) > MAX_METADATA_BYTES_ON_LOW_MEMORY) {
             self.coordinator.memory_budget.check_room_for_group()?;
         }
-        let (lost_partitions, ticket) = {
+        // Kafka's tools reset a group by committing without a member.
+        let may_be_reset = request.may_go_back && request.member.is_empty() && self.needs_all_regions();
+        let is_reset = may_be_reset
+            && self.state()?.group.as_ref().is_some_and(|group| is_rewind_of_unused_group(group, &cursor))
+            && Box::pin(self.prepare_rewind()).await?;
+        let (lost_partitions, ticket, needs_confirmation) = {
             let mut state = self.state()?;
+            if is_reset {
+                self.begin_rewind(&mut state);
+            }
             let Some(group) = &mut state.group else {
                 // The group is now active in another region, or was deleted.
                 return Ok(v1::CommitResponse {
@@ -48,6 +56,7 @@ impl GroupRequestContext<'_> {
                 offset_metadata: &metadata,
                 allow_rewind: request.may_go_back,
             };
+            let needs_confirmation = may_be_reset && group.has_unconfirmed_rewind;
             let now = self.manager.clock().now();
             let (lost_partitions, changed_partitions) =
                 group.commit(&request.member, commit, self.partition_count, now);
@@ -61,9 +70,12 @@ impl GroupRequestContext<'_> {
             if request.by_topic && lost_partitions.is_empty() {
                 self.record_reader(&mut state, Reader::KafkaStandalone);
             }
-            (lost_partitions, state.last_write_ticket)
+            (lost_partitions, state.last_write_ticket, needs_confirmation)
         };
         self.coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)?;
+        if needs_confirmation {
+            Box::pin(self.confirm_rewind()).await?;
+        }
         Ok(v1::CommitResponse { lost: lost_partitions.into_iter().map(|partition| partition.0).collect() })
     }
 
@@ -139,6 +151,12 @@ impl GroupRequestContext<'_> {
          group coordinator has not learned of that region; try again";
         Err(ApiError::new(Reason::NotReady, message).retry_after(CLIENT_RETRY_DELAY))
     }
+}
+
+fn is_rewind_of_unused_group(group: &Group, cursor: &Cursor) -> bool {
+    let current = group.resume_cursor(|_| true);
+    group.members.is_empty()
+        && cursor.lanes().any(|(lane, next)| next < current.next(lane.origin, lane.partition))
 }
 
 fn parse_offset_metadata(metadata: &[v1::LaneNote]) -> Result<OffsetMetadata, ApiError> {

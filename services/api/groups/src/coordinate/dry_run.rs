@@ -12,6 +12,7 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 use v1::consequence::Kind;
 
+use super::all_regions::has_all_regions_label;
 use super::failover::{find_active_region, regional_group_exists_error};
 use super::filter::{CHANGE_FILTER_ACTION, check_filter_matches};
 use super::update::{
@@ -80,7 +81,13 @@ impl DryRunContext<'_> {
     /// Reads the real group's settings and cursor. If `action` is set, also checks that no client prevents it.
     async fn read_real_group(&self, action: &str) -> Result<Option<v1::Group>, ApiError> {
         let Some(real) = &self.real else { return Ok(None) };
-        let get = build_coordinator_request(self.id, Ask::Get(v1::GetGroupRequest::default()));
+        // With a stream, the coordinator asks the other regions about a missing group.
+        let stream =
+            has_all_regions_label(&self.manager.catalog().state(), self.id.stream).then(Default::default);
+        let get = build_coordinator_request(
+            self.id,
+            Ask::Get(v1::GetGroupRequest { stream, ..Default::default() }),
+        );
         let request = v1::AskGroupRequest { check_unused_for: action.to_owned(), ..get };
         match Box::pin(real.send_to_coordinator(self.id, request)).await {
             Ok(Answer::Group(v1::CreateGroupResponse { group: Some(mut group), .. })) => {

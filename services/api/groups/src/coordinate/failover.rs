@@ -14,7 +14,7 @@ use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::lookup::{GroupRecord, highest_group_term};
-use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus};
+use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus, unreachable_regions};
 use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT};
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
@@ -81,7 +81,7 @@ impl GroupRequestContext<'_> {
             }
             let mut state = self.state()?;
             state.term = state.term.max(group_record.as_ref().map_or(0, GroupRecord::term));
-            state.active_region = ActiveRegion::Local;
+            (state.active_region, state.may_exist_elsewhere) = (ActiveRegion::Local, true);
             return Ok(group_record);
         }
         let Some(group_record) = group_record else { return Ok(None) };
@@ -204,7 +204,8 @@ impl GroupRequestContext<'_> {
     ///
     /// # Errors
     /// GROUP_EXISTS if `creates_global` is set and a region has a regional group of that name, because the two groups
-    /// would each handle all events.
+    /// would each handle all events. NODE_UNREACHABLE if the stream needs all regions, and one may have the missing
+    /// group.
     pub(super) async fn query_regions_before_activation(&self, creates_global: bool) -> Result<(), ApiError> {
         let (exists, needs_query) = {
             let state = self.state()?;
@@ -258,20 +259,23 @@ impl GroupRequestContext<'_> {
             return Err(regional_group_exists_error(&status.group.active_region, &self.id.name));
         }
         state.deleted_global_term = tombstone.as_ref().map_or(0, GroupRecord::deleted_global_term);
-        state.may_exist_elsewhere = statuses.iter().any(|(_, status)| match status {
-            Ok(status) => {
-                status.as_ref().is_some_and(|status| status.group.scope() == v1::GroupScope::Global)
-            }
-            Err(RegionUnreachable) => true,
-        });
+        let mut possible_holders = unreachable_regions(&statuses);
+        if possible_holders.is_empty() {
+            possible_holders.extend(statuses.iter().filter_map(|(region, status)| {
+                (status.as_ref().ok()?.as_ref()?.group.scope() == v1::GroupScope::Global).then_some(*region)
+            }));
+        }
+        state.may_exist_elsewhere = !possible_holders.is_empty();
         if let Some((region, _)) = active
             && state.active_region == ActiveRegion::Local
         {
             state.active_region = ActiveRegion::Remote(region, Instant::now());
-        } else if creates_global {
+            return Ok(());
+        }
+        if creates_global {
             state.term = state.term.max(highest_group_term(&same_name_groups, &statuses));
         }
-        Ok(())
+        self.check_no_other_group(&possible_holders)
     }
 
     /// Returns the name of the region in which the group is active, or `None` unless that is another region.

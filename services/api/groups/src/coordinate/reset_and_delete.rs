@@ -13,7 +13,7 @@ use meridian_wire::{ApiError, Reason};
 
 use super::{GroupRequestContext, active_in_other_region_error};
 use crate::errors::group_not_found_error;
-use crate::lookup::{progress_rows, wait_until_commits_applied};
+use crate::lookup::progress_rows;
 use crate::runtime::coordinator::{GroupState, QueueState};
 
 impl GroupRequestContext<'_> {
@@ -51,14 +51,13 @@ impl GroupRequestContext<'_> {
         Err(ApiError::new(Reason::GroupInUse, message))
     }
 
-    /// Fails if members or workers would prevent a reset or a deletion.
-    pub(super) async fn check_unused_for(&self, action: &str) -> Result<(), ApiError> {
+    /// Fails if members, workers or other regions would prevent a reset or a deletion. Returns whether it must be confirmed.
+    pub(super) async fn check_may_rewind(&self, action: &str) -> Result<bool, ApiError> {
         if action == "delete" {
             self.check_no_waiting_workers().await?;
         }
-        let mut state = self.state()?;
-        self.require_unused_group(&mut state, action)?;
-        Ok(())
+        self.require_unused_group(&mut *self.state()?, action)?;
+        Box::pin(self.prepare_rewind()).await
     }
 
     fn check_queue_unused(&self, queue: &Queue, action: &str) -> Result<(), ApiError> {
@@ -90,6 +89,7 @@ impl GroupRequestContext<'_> {
         } else {
             self.start_cursor.clone()
         };
+        let needs_confirmation = !dry_run && self.check_may_rewind("reset").await?;
         let (previous_cursor, ticket) = {
             let mut state = self.state()?;
             let queue_cursor =
@@ -108,25 +108,25 @@ impl GroupRequestContext<'_> {
             if let Some(queue_state) = &mut state.queue_state {
                 *queue_state = QueueState::new(queue_state.queue.reset_to(term, queue_start));
             }
-            self.coordinator.persist_group(&self.id, &mut state, &self.group_cell);
+            match needs_confirmation {
+                true => self.begin_rewind(&mut state),
+                false => self.coordinator.persist_group(&self.id, &mut state, &self.group_cell),
+            }
             (previous_cursor, state.last_write_ticket)
         };
         // Wake the waiting workers, so that they continue from the new position.
         self.group_cell.waiting_workers.notify_waiters();
         self.wait_until_write_committed(ticket).await?;
+        if needs_confirmation {
+            Box::pin(self.confirm_rewind()).await?;
+        }
         Ok(previous_cursor)
     }
 
     pub(super) async fn delete(&self) -> Result<bool, ApiError> {
         self.check_no_deletion_protection(self.state()?.group.as_ref())?;
-        self.check_no_waiting_workers().await?;
-        let last_ticket = {
-            let mut state = self.state()?;
-            self.require_unused_group(&mut state, "delete")?;
-            state.last_write_ticket
-        };
-        self.wait_until_write_committed(last_ticket).await?;
-        wait_until_commits_applied(&self.coordinator.shard_leader).await?;
+        let needs_confirmation = self.check_may_rewind("delete").await?;
+        self.wait_until_rows_applied().await?;
         let progress = progress_rows(self.manager, &self.id, self.coordinator.shard_leader.id.into()).await?;
         let is_global = self.state()?.group.as_ref().is_some_and(|group| group.is_global);
         let others = if is_global {
@@ -152,6 +152,9 @@ impl GroupRequestContext<'_> {
             state.last_write_ticket
         };
         self.wait_until_write_committed(ticket).await?;
+        if needs_confirmation {
+            Box::pin(self.confirm_rewind()).await?;
+        }
         Ok(true)
     }
 

@@ -17,7 +17,7 @@ use super::failover::{apply_region_statuses, find_active_region, regional_group_
 use super::filter::replace_filter;
 use super::{GroupRequestContext, active_in_other_region_error};
 use crate::manager::GroupManager;
-use crate::routing::RegionStatuses;
+use crate::routing::{RegionStatuses, unreachable_regions};
 use crate::runtime::coordinator::{GroupState, QueueState};
 
 impl GroupRequestContext<'_> {
@@ -60,6 +60,7 @@ impl GroupRequestContext<'_> {
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
         let mirrored_records = self.manager.same_name_groups(&self.id).await?;
         check_name_unused_elsewhere(self.manager, &self.id, &statuses, &mirrored_records)?;
+        self.check_no_other_group(&unreachable_regions(&statuses))?;
         {
             let mut state = self.state()?;
             let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
@@ -183,8 +184,7 @@ pub(super) fn check_name_unused_elsewhere(
     // For an unreachable region, use the last record of the group that was mirrored from there.
     let has_mirrored_group =
         |region: &RegionId| mirrored_records.get(region).is_some_and(|record| !record.stored_group.deleted);
-    let unreachable_regions =
-        statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region);
+    let unreachable_regions = unreachable_regions(statuses).into_iter();
     let active_regions = [v1::GroupScope::Region, v1::GroupScope::Global]
         .into_iter()
         .filter_map(|scope| Some(find_active_region(statuses, scope)?.0));

@@ -104,6 +104,8 @@ pub struct GroupState {
     pub deleted_global_term: u64,
     /// Identifies the group's most recent log write, so that callers can wait for its commit.
     pub last_write_ticket: WriteTicket,
+    /// Counts the rewinds that need all regions, so that the confirmation of one does not cover a later one.
+    pub rewind_count: u64,
     /// The group's last write when it was offered to another region, and a seq that covers that write.
     pub offered_seq: Option<(WriteTicket, Seq)>,
     /// The times of the first and the latest attempt at a handover that this region's clients are waiting for.
@@ -133,6 +135,7 @@ impl GroupState {
             may_exist_elsewhere: false,
             deleted_global_term: 0,
             last_write_ticket,
+            rewind_count: 0,
             offered_seq: None,
             handover_blocked: None,
             verified_lease: None,

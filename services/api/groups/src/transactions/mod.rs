@@ -381,7 +381,7 @@ impl GroupManager {
         let rows = transactions.take_unwritten_rows();
         let write_ticket = (!rows.is_empty()).then(|| coordinator.row_writer.enqueue(rows));
         for fenced in transactions.take_fenced_producers() {
-            self.transaction_failure_logger().log_fenced_producer(&fenced);
+            self.rejection_logger().log_fenced_producer(&fenced);
         }
         for (key, decided) in transactions.take_decided_transactions() {
             let key_without_id = || {

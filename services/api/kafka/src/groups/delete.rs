@@ -152,9 +152,21 @@ async fn delete_lane_offsets<C: Caller>(
     stream: &StreamView,
     lanes_to_delete: &BTreeSet<Lane>,
 ) -> Result<(), ApiError> {
-    let committed_positions =
-        resume_positions(get_consumer_group(caller, stream.name.as_str(), &name.name).await?);
+    let group = get_consumer_group(caller, stream.name.as_str(), &name.name).await?;
+    let is_global = group.as_ref().is_some_and(|group| group.scope() == v1::GroupScope::Global);
+    let committed_positions = resume_positions(group);
     if !committed_positions.keys().any(|lane| lanes_to_delete.contains(lane)) {
+        // This may be the retry of a deletion that other regions have not confirmed. An empty commit waits for them.
+        if is_global {
+            let commit = v1::CommitRequest {
+                stream: Some(stream_ref(stream.name.as_str())),
+                group: name.name.to_string(),
+                cursor: Cursor::start(stream.id).to_bytes().into(),
+                may_go_back: true,
+                ..Default::default()
+            };
+            caller.call_rpc(commit).await?;
+        }
         return Ok(());
     }
     let remaining_positions =

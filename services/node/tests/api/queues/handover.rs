@@ -117,3 +117,67 @@ async fn queue_with_a_worker_stays_when_its_home_is_moved_by_force() {
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(get_group(&eu).await.active_region, "us", "a later outage does not move the queue");
 }
+
+async fn set_group_changes(node: &TestNode, value: &str) -> Result<(), ApiError> {
+    let labels = [("meridian.group-changes".to_owned(), value.to_owned())].into();
+    let settings = Some(v1::StreamSettings { partitions: 1, labels, ..Default::default() });
+    let request =
+        v1::UpdateStreamRequest { stream: Some(stream_ref("jobs")), settings, ..Default::default() };
+    node.streams().update_stream(request).await.map(drop).map_err(api_error)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reset_that_all_regions_confirm_survives_the_active_region() {
+    simulate!();
+    let (mut us, eu) = start(None).await;
+    let error = set_group_changes(&us, "all").await.unwrap_err();
+    assert!(error.message.contains("expected all-regions or reachable"), "{error}");
+    let reset = v1::ResetGroupRequest {
+        stream: Some(stream_ref("jobs")),
+        group: "billing".into(),
+        to: Some(v1::GroupStart { from: Some(v1::group_start::From::Earliest(v1::Earliest {})) }),
+        dry_run: false,
+    };
+    finish_job(&us).await;
+    pause(&eu).await;
+    group_client(&us).reset_group(reset.clone()).await.expect("by default, a reset needs no other region");
+
+    set_group_changes(&us, "all-regions").await.unwrap();
+    let error = api_error(group_client(&us).reset_group(reset.clone()).await.unwrap_err());
+    assert_eq!(error.reason, Reason::NodeUnreachable);
+    assert!(
+        error.message.contains("reset or deleted while regions are unreachable or behind: eu"),
+        "{error}"
+    );
+    resume(&eu).await;
+    wait_until("the reset is confirmed", async || group_client(&us).reset_group(reset.clone()).await.is_ok())
+        .await;
+    us.request_stop();
+    us.wait_stopped().await;
+    assert_eq!(leased_value(&wait_for_job(&eu).await), b"first");
+
+    let new_queue = v1::ReceiveRequest { group: "audit".into(), ..receive_request("b") };
+    let error = receive(queue_client(&eu), new_queue).await.unwrap_err();
+    assert_eq!(error.reason, Reason::NodeUnreachable);
+    assert!(error.message.contains("may exist in regions that are unreachable or behind: us"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn queue_is_deleted_only_while_all_regions_mirror_it() {
+    simulate!();
+    let (us, eu) = start(None).await;
+    set_group_changes(&us, "all-regions").await.unwrap();
+    finish_job(&us).await;
+    pause(&eu).await;
+    let request = v1::DeleteGroupRequest { stream: Some(stream_ref("jobs")), group: "billing".into() };
+    let delete = async || group_client(&us).delete_group(request.clone()).await.map_err(api_error);
+    let dry_run = v1::ValidateChangesRequest { changes: vec![v1::ProposedChange::new(&request)] };
+    let mut dry_runs = v1::dry_run_service_client::DryRunServiceClient::new(us.channel.clone());
+    let refusal = dry_runs.validate_changes(dry_run).await.unwrap().into_inner().results.remove(0).refusal;
+    assert_eq!(ApiError::from_message(&refusal.unwrap()).reason, Reason::NodeUnreachable);
+    assert_eq!(delete().await.unwrap_err().reason, Reason::NodeUnreachable);
+    assert_eq!(get_group(&us).await.lag.unwrap().events, 1, "the queue is unchanged");
+    resume(&eu).await;
+    wait_until("the queue is deleted", async || delete().await.is_ok()).await;
+    assert_eq!(leased_value(&wait_for_job(&eu).await), b"first");
+}

@@ -7,7 +7,7 @@ use super::super::facts::{ClusterDiagnostics, GroupScopes};
 use super::super::finding::{Check, Finding};
 
 pub fn check_group_scopes(facts: &ClusterDiagnostics) -> Vec<Finding> {
-    let GroupScopes { regional, without_lease } = &facts.group_scopes;
+    let GroupScopes { regional, without_lease, .. } = &facts.group_scopes;
     let repeated = regional.iter().filter(|(_, regions)| regions.len() > 1);
     let repeated: Vec<String> =
         repeated.map(|(name, regions)| format!("{name} ({})", listed(regions))).collect();

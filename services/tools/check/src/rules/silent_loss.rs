@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::{Stream, StreamSettings, log_compaction_status, stream_region};
 use meridian_types::feature_level::FeatureLevel;
-use meridian_types::settings::{OnRegionsTimeout, Setting as _};
+use meridian_types::settings::{GroupChanges, OnRegionsTimeout, Setting as _};
 
 use super::super::facts::{ClusterDiagnostics, NodeDiagnostics};
 use super::super::finding::{Check, Finding};
@@ -27,11 +27,24 @@ pub fn check_data_loss(facts: &ClusterDiagnostics) -> Vec<Finding> {
             stream_names(facts, |stream, settings| {
                 settings.min_regions > 1
                     && OnRegionsTimeout::get(&settings.labels).is_none()
-                    && !stream.home.as_ref().is_some_and(|home| home.fails_over_with_tenant)
+                    && !fails_over_with_tenant(stream)
             }),
             "Run `meridian stream update STREAM --tenant TENANT --label meridian.on-regions-timeout=fail`, or set \
              the label to `acknowledge` to accept the risk",
             "docs/get-started/guarantees.md#wait-for-other-regions",
+        ),
+        warn(
+            "streams have global groups or queues, which can skip events if a region has not mirrored their creation \
+             or reset",
+            stream_names(facts, |stream, settings| {
+                let (tenant, name) = name_of(stream);
+                facts.group_scopes.streams_with_global.contains(&(tenant.to_owned(), name.to_owned()))
+                    && GroupChanges::get(&settings.labels).is_none()
+                    && !fails_over_with_tenant(stream)
+            }),
+            "Run `meridian stream update STREAM --tenant TENANT --label meridian.group-changes=all-regions`, or set \
+             the label to `reachable` to accept the risk",
+            "docs/develop/groups.md#a-region-that-has-not-mirrored-the-group",
         ),
         warn(
             "groups lag by most of their stream's retention, and by default some clients only log the events that \
@@ -149,6 +162,10 @@ pub fn check_free_blocks(facts: &ClusterDiagnostics) -> Vec<Finding> {
         )
     });
     finding.into_iter().collect()
+}
+
+fn fails_over_with_tenant(stream: &Stream) -> bool {
+    stream.home.as_ref().is_some_and(|home| home.fails_over_with_tenant)
 }
 
 /// Returns a stream's tenant and name.

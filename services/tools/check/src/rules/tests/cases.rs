@@ -64,6 +64,21 @@ pub(super) const CASES: &[TestCase] = &[
     ),
     (
         |facts| {
+            for (name, value) in [("t/a", "all-regions"), ("t/b", "reachable")] {
+                add_stream_settings(facts, name).labels.insert("meridian.group-changes".into(), value.into());
+            }
+            for name in ["t/c", "t/d", "t/regional"] {
+                add_stream(facts, name);
+            }
+            facts.streams[2].home =
+                Some(HomeStatus { fails_over_with_tenant: true, ..HomeStatus::default() });
+            facts.group_scopes.streams_with_global =
+                ["a", "b", "c", "d"].map(|name| ("t".into(), name.into())).into();
+        },
+        &[(Check::DataLoss, Warning, "", "creation or reset: t/d")],
+    ),
+    (
+        |facts| {
             for name in ["default/a", "t/a"] {
                 add_stream_settings(facts, name).retention_ms = Some(100_000);
             }

@@ -1,32 +1,33 @@
-//! Logs why transactional producers are rejected or fenced. Clients receive only an error code, so operators need the
-//! log to find the cause.
+//! Logs why transactional producers are rejected or fenced, and why groups wait for other regions. Kafka clients receive
+//! only an error code, so operators need the log to find the cause.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::{FenceCause, FencedProducer, MAX_TRANSACTIONAL_ID_BYTES};
 use meridian_wire::{ApiError, v1};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use v1::transaction_response::Refusal;
 
-/// Each combination of transactional id and failure reason is logged at most once in this period, because rejected
+/// Each combination of id and failure reason is logged at most once in this period, because rejected
 /// clients retry immediately.
 const LOG_DEDUP_WINDOW: Duration = Duration::from_secs(60);
 const MAX_LOG_LINES_PER_WINDOW: usize = 100;
 
-/// A rate-limited logger for transaction failures.
+/// A rate-limited logger.
 #[derive(Default)]
-pub struct TransactionFailureLogger(Mutex<LogDeduplicationWindow>);
+pub struct RejectionLogger(Mutex<LogDeduplicationWindow>);
 
 #[derive(Default)]
 struct LogDeduplicationWindow {
     started_at: Option<Instant>,
-    /// The transactional ID and reason of each line logged in the current rate-limiting window.
+    /// The id and reason of each line logged in the current rate-limiting window.
     logged_entries: BTreeSet<(String, String)>,
 }
 
-impl TransactionFailureLogger {
+impl RejectionLogger {
     /// Logs that the coordinator has aborted a transaction and fenced its producer.
     pub fn log_fenced_producer(&self, fenced: &FencedProducer) {
         let FencedProducer { key: (tenant, id), producer, cause } = fenced;
@@ -80,6 +81,12 @@ impl TransactionFailureLogger {
         }
     }
 
+    pub(crate) fn log_refused_group(&self, id: &GroupId, reason: &str) {
+        if self.should_log(&id.name, reason) {
+            tracing::warn!(tenant = id.tenant.0, reason, "refused a request for a group or queue");
+        }
+    }
+
     fn should_log(&self, id: &str, reason: &str) -> bool {
         let mut dedup_window = self.0.lock();
         if dedup_window.started_at.is_none_or(|since| since.elapsed() >= LOG_DEDUP_WINDOW) {
@@ -127,7 +134,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn deduplicates_and_limits_lines_per_window() {
-        let log = TransactionFailureLogger::default();
+        let log = RejectionLogger::default();
         assert!(log.should_log("a", "late") && log.should_log("a", "fenced") && !log.should_log("a", "late"));
         let logged_ids = (0..MAX_LOG_LINES_PER_WINDOW).filter(|id| log.should_log(&id.to_string(), "late"));
         assert_eq!(logged_ids.count(), MAX_LOG_LINES_PER_WINDOW - 2);
@@ -137,7 +144,7 @@ mod tests {
 
     #[test]
     fn does_not_log_retriable_errors() {
-        let log = TransactionFailureLogger::default();
+        let log = RejectionLogger::default();
         for refusal in [Refusal::Unspecified, Refusal::Ending, Refusal::NotOwner] {
             let mut response = v1::TransactionResponse::default();
             response.set_refusal(refusal);

@@ -406,7 +406,7 @@ fn groups_refuse_incomplete_state_until_its_origin_is_removed() {
 
 #[test]
 fn groups_regain_the_commits_that_a_diverged_mirror_had_erased() {
-    next_seed_reaches("2162000", &["diverged mirror"], &["mirrors: erased commit restored"]);
+    next_seed_reaches("2163212", &["diverged mirror"], &["mirrors: erased commit restored"]);
 }
 
 #[test]

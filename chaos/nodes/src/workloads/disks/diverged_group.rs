@@ -1,5 +1,7 @@
 //! A global group whose commit the mirrors erase before their origin is rolled back to it. The repair must bring it back.
 
+use meridian_sdk::types::Partition;
+use meridian_sdk::{Event, PublisherOptions};
 use tokio::time::sleep;
 
 use super::{ERASURE_TIME, SETTLING_TIME};
@@ -10,6 +12,8 @@ use crate::violation::Violation;
 
 pub const FIRST_DIVERGED_GROUP_SEED: u64 = 2_162_000;
 const NAME: &str = "diverged";
+/// Enough for every shard to have one.
+const PARTITIONS: u32 = 32;
 const KEPT_OFFSET: i64 = 1;
 
 pub struct DivergedGroup<'a> {
@@ -20,11 +24,23 @@ pub struct DivergedGroup<'a> {
 impl<'a> DivergedGroup<'a> {
     pub async fn create(context: &'a Context) -> Result<Self, Violation> {
         let origin = context.regions()[0];
-        context.command(origin, &format!("stream create {NAME} --partitions 1")).await?;
+        context.command(origin, &format!("stream create {NAME} --partitions {PARTITIONS}")).await?;
         context.command(origin, &format!("group create {NAME} {NAME} --scope global")).await?;
         let group =
             Self { context, partition: TopicPartition { topic: format!("{origin}.{NAME}"), index: 0 } };
         group.commit(KEPT_OFFSET).await?;
+        sleep(ERASURE_TIME).await;
+        // Without later events, the commit's checkpoint would span the divergence, and the mirrors would fetch it again.
+        let published: Result<(), Box<dyn std::error::Error>> = async {
+            let client = context.client(origin);
+            let publisher = Box::pin(client.publisher(NAME, PublisherOptions::default())).await?;
+            for partition in 0..PARTITIONS {
+                publisher.send(Event::new("kept").to_partition(Partition(partition))).await?.await?;
+            }
+            Ok(())
+        }
+        .await;
+        published.map_err(|error| Progress.violated(format!("cannot publish to {NAME}: {error}")))?;
         // A purge after the rollback would also bring the commit back.
         context.cluster.nodes[0].stop_erasing_quickly().expect("the configuration is rewritten");
         Ok(group)

@@ -39,13 +39,13 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     let (cluster, regions) = (&context.cluster, context.regions());
     let (origin, others) = cluster.nodes.split_first().expect("there is a node");
     let streams = Box::pin(Streams::create(context)).await?;
-    let mut before_snapshot = streams.readers(regions, "the reader from before the snapshot");
-    streams.write(regions).await;
-    streams.require_all(&mut before_snapshot, Progress).await?;
     let group = match cluster.plan.seed >= FIRST_DIVERGED_GROUP_SEED && cluster.plan.erases_quickly() {
         true => Some(Box::pin(DivergedGroup::create(context)).await?),
         false => None,
     };
+    let mut before_snapshot = streams.readers(regions, "the reader from before the snapshot");
+    streams.write(regions).await;
+    streams.require_all(&mut before_snapshot, Progress).await?;
 
     cluster.add_to_timeline(format_args!("a snapshot is taken of {}, {}", origin.name(), streams.progress()));
     inject(Fault::SnapshotDisk(origin.host));

@@ -112,8 +112,6 @@ type scenario struct {
 	deadRegion *region
 	hasQuota   bool
 	restores   int
-	// Slows the publishers, whose events would otherwise make each restore several times longer than the last.
-	isRestoringAgain atomic.Bool
 }
 
 func (s *scenario) log(format string, args ...any) {

@@ -166,8 +166,6 @@ func (s *scenario) restoreAndCheck(from *region, expected []*event) string {
 	name, backupDir, to := fmt.Sprint("restored-", s.restores), filepath.Join(s.dir, "backups-"+from.Name), s.liveRegion()
 	s.log("back up %s, and restore it in %s as %s", from.Name, to.Name, name)
 	s.run(from, "backup", "create", backupDir)
-	s.isRestoringAgain.Store(s.restores > 1)
-	defer s.isRestoringAgain.Store(false)
 	s.run(to, "backup", "restore", backupDir, "--stream", stream, "--as", name)
 	seen := s.readAll(to, name, false)
 	// Offsets may differ in the new stream, so only the trim itself can excuse an event.

@@ -45,10 +45,8 @@ func (w *writer) sendBursts(ctx context.Context, sharesKeys bool, publish func([
 		if err := publish(burst); err != nil {
 			return err
 		}
-		time.Sleep(burstInterval)
-		if w.isRestoringAgain.Load() {
-			time.Sleep(10 * burstInterval)
-		}
+		// Each restore and the final readers process every event, so more rounds must not add events.
+		time.Sleep(burstInterval * time.Duration(*rounds))
 	}
 	return nil
 }

@@ -52,6 +52,7 @@ mod lost_sources;
 mod memory_limit;
 mod messaging_combinations;
 mod metering;
+mod mirror_repair;
 mod mirror_retention;
 mod move_reads;
 mod order_records;

@@ -41,6 +41,7 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use self::adoption::adopt_group;
+use self::all_regions::needs_all_regions;
 use self::journalled_commits::{align_with_cuts, apply_journalled_commit, undo_excluded_commits};
 use super::errors::{
     CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found_error, home_unavailable_error, invalid_argument,
@@ -48,7 +49,7 @@ use super::errors::{
 };
 use super::lookup::wait_until_commits_applied;
 use super::queue::handle::QueueHandle;
-use super::routing::DELETED_TERM_KEY;
+use super::routing::{DELETED_TERM_KEY, find_active_region};
 use crate::content_keys::{encryption_key, handle_content_key_request};
 use crate::domain::{active_term, confirm_queued_rows};
 use crate::kafka_membership::read_or_replace_kafka_membership;
@@ -399,7 +400,7 @@ impl GroupRequestContext<'_> {
         if group_record.stored_group.scope == i32::from(v1::GroupScope::Global) && !self.is_covered() {
             let statuses = manager.query_group_statuses(&self.id, false).await;
             // Another region may have taken over the group while this region was down.
-            if let Some((other_region, _)) = failover::find_active_region(&statuses, v1::GroupScope::Global) {
+            if let Some((other_region, _)) = find_active_region(&statuses, v1::GroupScope::Global) {
                 return Ok(Mutex::new(GroupState::new(
                     None,
                     term,
@@ -556,7 +557,7 @@ impl GroupRequestContext<'_> {
         let is_global = scope == v1::GroupScope::Global;
         let group_existed = state.group.is_some();
         // This request skipped the query to the other regions, because this one was still on standby.
-        if !group_existed && state.may_exist_elsewhere && self.needs_all_regions() {
+        if !group_existed && state.may_exist_elsewhere && needs_all_regions(self) {
             return Err(not_leader_error());
         }
         let min_term = self.group_cell.domain_term.map_or(0, first_group_term);

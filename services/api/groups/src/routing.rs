@@ -63,6 +63,17 @@ pub(crate) struct RegionUnreachable;
 /// A group's status in each other region. `Ok(None)` means that the region has no such group.
 pub(crate) type RegionStatuses = Vec<(RegionId, Result<Option<RemoteGroupStatus>, RegionUnreachable>)>;
 
+/// Finds a region that reports itself as active for a group of this scope.
+pub(crate) fn find_active_region(
+    statuses: &RegionStatuses,
+    scope: v1::GroupScope,
+) -> Option<(RegionId, &RemoteGroupStatus)> {
+    statuses.iter().find_map(|(region, status)| {
+        let status = status.as_ref().ok()?.as_ref()?;
+        (status.is_active && status.group.scope() == scope).then_some((*region, status))
+    })
+}
+
 pub(crate) fn unreachable_regions(statuses: &RegionStatuses) -> Vec<RegionId> {
     statuses.iter().filter(|(_, status)| status.is_err()).map(|(region, _)| *region).collect()
 }

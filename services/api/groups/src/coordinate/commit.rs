@@ -9,6 +9,7 @@ use meridian_types::{Cursor, Lane, Origin, Partition};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::GroupRequestContext;
+use super::all_regions::{begin_rewind, confirm_rewind, needs_all_regions, prepare_rewind};
 use crate::errors::{CLIENT_RETRY_DELAY, commit_error_to_api, invalid_argument};
 
 /// Maximum total size of a group's offset metadata, which is returned in a single message.
@@ -34,14 +35,14 @@ impl GroupRequestContext<'_> {
             self.coordinator.memory_budget.check_room_for_group()?;
         }
         // Kafka's tools reset a group by committing without a member.
-        let may_be_reset = request.may_go_back && request.member.is_empty() && self.needs_all_regions();
+        let may_be_reset = request.may_go_back && request.member.is_empty() && needs_all_regions(self);
         let is_reset = may_be_reset
             && self.state()?.group.as_ref().is_some_and(|group| is_rewind_of_unused_group(group, &cursor))
-            && Box::pin(self.prepare_rewind()).await?;
+            && Box::pin(prepare_rewind(self)).await?;
         let (lost_partitions, ticket, needs_confirmation) = {
             let mut state = self.state()?;
             if is_reset {
-                self.begin_rewind(&mut state);
+                begin_rewind(self, &mut state);
             }
             let Some(group) = &mut state.group else {
                 // The group is now active in another region, or was deleted.
@@ -74,7 +75,7 @@ impl GroupRequestContext<'_> {
         };
         self.coordinator.row_writer.wait_committed(ticket).await.map_err(commit_error_to_api)?;
         if needs_confirmation {
-            Box::pin(self.confirm_rewind()).await?;
+            Box::pin(confirm_rewind(self)).await?;
         }
         Ok(v1::CommitResponse { lost: lost_partitions.into_iter().map(|partition| partition.0).collect() })
     }

@@ -13,7 +13,7 @@ use v1::ask_group_response::Answer;
 use v1::consequence::Kind;
 
 use super::all_regions::has_all_regions_label;
-use super::failover::{find_active_region, regional_group_exists_error};
+use super::failover::regional_group_exists_error;
 use super::filter::{CHANGE_FILTER_ACTION, check_filter_matches};
 use super::update::{
     check_lease_scope, check_name_unused_elsewhere, check_scope_change, protected_group_error,
@@ -23,7 +23,7 @@ use crate::content_keys::ContentReader;
 use crate::domain::is_covered;
 use crate::errors::{group_not_found_error, invalid_argument, not_a_queue_error, not_consumer_group_error};
 use crate::manager::GroupManager;
-use crate::routing::build_coordinator_request;
+use crate::routing::{build_coordinator_request, find_active_region};
 
 struct DryRunContext<'a> {
     manager: &'a GroupManager,

@@ -14,7 +14,10 @@ use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::super::lookup::{GroupRecord, highest_group_term};
-use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus, unreachable_regions};
+use super::super::routing::{
+    RegionStatuses, RegionUnreachable, RemoteGroupStatus, find_active_region, unreachable_regions,
+};
+use super::all_regions::check_no_other_group;
 use super::{GroupRequestContext, MAX_GLOBAL_GROUP_POLL_WAIT};
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
@@ -275,7 +278,7 @@ impl GroupRequestContext<'_> {
         if creates_global {
             state.term = state.term.max(highest_group_term(&same_name_groups, &statuses));
         }
-        self.check_no_other_group(&possible_holders)
+        check_no_other_group(self, &possible_holders)
     }
 
     /// Returns the name of the region in which the group is active, or `None` unless that is another region.
@@ -335,17 +338,6 @@ fn is_unmirrored_global_group(status: &RemoteGroupStatus, tombstone: Option<&Gro
     status.is_active
         && status.group.scope() == v1::GroupScope::Global
         && tombstone.is_none_or(|tombstone| tombstone.stored_group.created_ms != status.group.created_ms)
-}
-
-/// Finds a region that reports itself as active for a group of this scope.
-pub(super) fn find_active_region(
-    statuses: &RegionStatuses,
-    scope: v1::GroupScope,
-) -> Option<(RegionId, &RemoteGroupStatus)> {
-    statuses.iter().find_map(|(region, status)| {
-        let status = status.as_ref().ok()?.as_ref()?;
-        (status.is_active && status.group.scope() == scope).then_some((*region, status))
-    })
 }
 
 /// Determines for each other region whether it agrees that the global group is active in `local_region`.

@@ -11,6 +11,7 @@ use meridian_storage::StateRow;
 use meridian_types::Cursor;
 use meridian_wire::{ApiError, Reason};
 
+use super::all_regions::{begin_rewind, confirm_rewind, prepare_rewind};
 use super::{GroupRequestContext, active_in_other_region_error};
 use crate::errors::group_not_found_error;
 use crate::lookup::progress_rows;
@@ -57,7 +58,7 @@ impl GroupRequestContext<'_> {
             self.check_no_waiting_workers().await?;
         }
         self.require_unused_group(&mut *self.state()?, action)?;
-        Box::pin(self.prepare_rewind()).await
+        Box::pin(prepare_rewind(self)).await
     }
 
     fn check_queue_unused(&self, queue: &Queue, action: &str) -> Result<(), ApiError> {
@@ -109,7 +110,7 @@ impl GroupRequestContext<'_> {
                 *queue_state = QueueState::new(queue_state.queue.reset_to(term, queue_start));
             }
             match needs_confirmation {
-                true => self.begin_rewind(&mut state),
+                true => begin_rewind(self, &mut state),
                 false => self.coordinator.persist_group(&self.id, &mut state, &self.group_cell),
             }
             (previous_cursor, state.last_write_ticket)
@@ -118,7 +119,7 @@ impl GroupRequestContext<'_> {
         self.group_cell.waiting_workers.notify_waiters();
         self.wait_until_write_committed(ticket).await?;
         if needs_confirmation {
-            Box::pin(self.confirm_rewind()).await?;
+            Box::pin(confirm_rewind(self)).await?;
         }
         Ok(previous_cursor)
     }
@@ -153,7 +154,7 @@ impl GroupRequestContext<'_> {
         };
         self.wait_until_write_committed(ticket).await?;
         if needs_confirmation {
-            Box::pin(self.confirm_rewind()).await?;
+            Box::pin(confirm_rewind(self)).await?;
         }
         Ok(true)
     }

@@ -13,11 +13,12 @@ use meridian_wire::{ApiError, Reason, v1};
 use super::super::errors::{group_not_found_error, invalid_argument, not_a_queue_error};
 use super::super::lookup::{GroupRecord, highest_group_term};
 use super::super::protection::disable_protection_hint;
-use super::failover::{apply_region_statuses, find_active_region, regional_group_exists_error};
+use super::all_regions::check_no_other_group;
+use super::failover::{apply_region_statuses, regional_group_exists_error};
 use super::filter::replace_filter;
 use super::{GroupRequestContext, active_in_other_region_error};
 use crate::manager::GroupManager;
-use crate::routing::{RegionStatuses, unreachable_regions};
+use crate::routing::{RegionStatuses, find_active_region, unreachable_regions};
 use crate::runtime::coordinator::{GroupState, QueueState};
 
 impl GroupRequestContext<'_> {
@@ -60,7 +61,7 @@ impl GroupRequestContext<'_> {
         let statuses = self.manager.query_group_statuses(&self.id, false).await;
         let mirrored_records = self.manager.same_name_groups(&self.id).await?;
         check_name_unused_elsewhere(self.manager, &self.id, &statuses, &mirrored_records)?;
-        self.check_no_other_group(&unreachable_regions(&statuses))?;
+        check_no_other_group(self, &unreachable_regions(&statuses))?;
         {
             let mut state = self.state()?;
             let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;

@@ -189,7 +189,7 @@ reasons! {
     /// The request names a node that does not exist in the cluster.
     NodeNotFound = "NODE_NOT_FOUND" => NotFound:
         "Specify a node that `meridian node list` shows.",
-    /// The request is addressed to another node, which the receiving node cannot reach.
+    /// The request needs another node or region, which the receiving node cannot reach, or which has not mirrored the change yet.
     NodeUnreachable = "NODE_UNREACHABLE" => Unavailable:
         "Start the unreachable node, or repair the network between the two nodes.",
     /// The catalog has no reachable leader.

@@ -417,6 +417,7 @@ fn groups_skip_nothing_in_a_region_that_has_not_mirrored_a_global_group() {
         "name reused after a deletion",
         "changed in all regions",
         "rewind interrupted",
+        "deletion interrupted",
     ];
     let counters = counters.map(|counter| format!("unmirrored groups: {counter}"));
     next_seed_reaches("2160181", &["unmirrored groups"], &counters.each_ref().map(String::as_str));

@@ -84,7 +84,7 @@ const (
 	ReasonShardUnreachable = "SHARD_UNREACHABLE"
 	// The request names a node that does not exist in the cluster.
 	ReasonNodeNotFound = "NODE_NOT_FOUND"
-	// The request is addressed to another node, which the receiving node cannot reach.
+	// The request needs another node or region, which the receiving node cannot reach, or which has not mirrored the change yet.
 	ReasonNodeUnreachable = "NODE_UNREACHABLE"
 	// The catalog has no reachable leader.
 	ReasonCatalogUnavailable = "CATALOG_UNAVAILABLE"

@@ -6,7 +6,8 @@ use kafka_protocol::messages::offset_commit_request::{
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    GroupId, InitProducerIdRequest, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest,
+    DeleteGroupsRequest, GroupId, InitProducerIdRequest, OffsetCommitRequest, OffsetFetchRequest,
+    ProduceRequest,
 };
 use kafka_protocol::records::Record;
 use meridian_sdk::Event;
@@ -106,6 +107,15 @@ impl Client<'_> {
         let request = OffsetCommitRequest::default().with_group_id(group.clone()).with_topics(vec![topic]);
         let response = self.request(Target::GroupCoordinator(group.0), 7, &request, |response| {
             response.topics[0].partitions[0].error_code
+        });
+        response.await.map(drop)
+    }
+
+    pub async fn delete_group(&mut self, group: &str) -> Result<(), Error> {
+        let group = GroupId(group.to_owned().into());
+        let request = DeleteGroupsRequest::default().with_groups_names(vec![group.clone()]);
+        let response = self.request(Target::GroupCoordinator(group.0), 2, &request, |response| {
+            response.results[0].error_code
         });
         response.await.map(drop)
     }

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use meridian_sdk::types::Cursor;
+use meridian_sdk::{Client, Event, PublisherOptions};
 use meridian_sim_hosts::control::Exit;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -105,6 +106,19 @@ async fn operate(context: &Context, invariant: Invariant, args: &str) -> Result<
     let description = output.describe(args);
     cluster.add_to_timeline(&description);
     if output.exit == Exit::Code(0) { Ok(output.stdout) } else { Err(invariant.violated(description)) }
+}
+
+/// Publishes one event at a time.
+async fn publish(client: Client, stream: &str, events: impl Iterator<Item = Event>) -> Result<(), Violation> {
+    let result: Result<(), Box<dyn std::error::Error>> = async {
+        let publisher = Box::pin(client.publisher(stream, PublisherOptions::default())).await?;
+        for event in events {
+            publisher.send(event).await?.await?;
+        }
+        Ok(())
+    }
+    .await;
+    result.map_err(|error| Progress.violated(format!("cannot publish to {stream}: {error}")))
 }
 
 /// Waits until the node reports no damage, and then checks its disk.

@@ -41,7 +41,7 @@ use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
 
 use self::adoption::adopt_group;
-use self::all_regions::needs_all_regions;
+use self::all_regions::is_absence_unconfirmed;
 use self::journalled_commits::{align_with_cuts, apply_journalled_commit, undo_excluded_commits};
 use super::errors::{
     CLIENT_RETRY_DELAY, commit_error_to_api, group_not_found_error, home_unavailable_error, invalid_argument,
@@ -556,8 +556,7 @@ impl GroupRequestContext<'_> {
         let scope = if self.is_covered() { v1::GroupScope::Global } else { scope };
         let is_global = scope == v1::GroupScope::Global;
         let group_existed = state.group.is_some();
-        // This request skipped the query to the other regions, because this one was still on standby.
-        if !group_existed && state.may_exist_elsewhere && needs_all_regions(self) {
+        if is_absence_unconfirmed(self, state) {
             return Err(not_leader_error());
         }
         let min_term = self.group_cell.domain_term.map_or(0, first_group_term);
@@ -617,6 +616,9 @@ impl GroupRequestContext<'_> {
             };
         }
         let Some(group) = group else {
+            if may_query_remote && is_absence_unconfirmed(self, &*self.state()?) {
+                return Err(not_leader_error());
+            }
             let error = group_not_found_error(&self.id);
             return Err(if may_query_remote || term == 0 {
                 error

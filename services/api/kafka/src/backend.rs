@@ -104,6 +104,11 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// Returns only the names of the visible streams, which is cheaper than [`Caller::streams`].
     fn visible_stream_names(&self) -> VisibleStreamNames;
 
+    /// Returns the visible streams with the label `meridian.group-changes=all-regions` that no failover domain covers.
+    fn all_regions_streams(&self) -> Vec<StreamName> {
+        Vec::new()
+    }
+
     /// Returns a key for the set of streams that the client may see. Equal keys mean equal sets, even for different
     /// clients or at different times.
     fn stream_visibility_key(&self) -> StreamVisibilityKey;

@@ -17,7 +17,8 @@ use meridian_metadata::catalog::{FailoverDomain, StreamRow};
 use meridian_reads::context::KafkaRequestHandler;
 use meridian_reads::residency::stores_tenant;
 use meridian_sessions::{FetchedLane, LaneExtent, LaneFetch, ProtocolSession, TrafficDirection};
-use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId, TenantName, Timestamp};
+use meridian_types::settings::{GroupChanges, Setting as _};
+use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId, StreamName, TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, Rpc, v1};
 
 use super::BackendComponents;
@@ -278,6 +279,15 @@ impl Caller for AuthenticatedNodeBackend {
         let other_regions = writer_regions(&self.backend.0.0).into_iter().skip(1).map(|writer| writer.region);
         let streams = self.session.streams().iter().map(|row| row.name.clone()).collect();
         VisibleStreamNames { streams, other_regions: other_regions.collect() }
+    }
+
+    fn all_regions_streams(&self) -> Vec<StreamName> {
+        let (catalog, mut streams) = (self.backend.0.0.catalog.state(), self.session.streams());
+        streams.retain(|row| {
+            GroupChanges::get(&row.settings.labels) == Some(GroupChanges::AllRegions)
+                && catalog.domain_of(row.id).is_none()
+        });
+        streams.iter().map(|row| row.name.clone()).collect()
     }
 
     fn stream_visibility_key(&self) -> StreamVisibilityKey {

@@ -29,9 +29,9 @@ pub enum SdkError {
     Refused(#[from] ApiError),
     /// No node was reachable and able to serve the request before the retries timed out.
     #[error(
-        "request to {endpoints} failed after retrying for {:.1} s (last error: {last}); check that a \
-         node is running at that address and is ready",
-        waited.as_secs_f64()
+        "request to {endpoints} failed after retrying for {:.1} s (last error: {last}){}",
+        waited.as_secs_f64(),
+        advice_after(last)
     )]
     Unreachable {
         /// The endpoints that were tried.
@@ -86,6 +86,14 @@ impl SdkError {
     pub fn registry_code(&self) -> Option<u32> {
         let Self::Refused(error) = self else { return None };
         error.metadata.get("registry_code")?.parse().ok()
+    }
+}
+
+/// A node that reports another one as unreachable is running and ready.
+fn advice_after(last_error: &str) -> &'static str {
+    match last_error.split_once(':').and_then(|(reason, _)| Reason::parse(reason)) {
+        Some(Reason::NodeUnreachable) => "",
+        _ => "; check that a node is running at that address and is ready",
     }
 }
 

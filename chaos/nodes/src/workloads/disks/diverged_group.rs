@@ -1,10 +1,10 @@
 //! A global group whose commit the mirrors erase before their origin is rolled back to it. The repair must bring it back.
 
+use meridian_sdk::Event;
 use meridian_sdk::types::Partition;
-use meridian_sdk::{Event, PublisherOptions};
 use tokio::time::sleep;
 
-use super::{ERASURE_TIME, SETTLING_TIME};
+use super::{ERASURE_TIME, SETTLING_TIME, publish};
 use crate::context::Context;
 use crate::kafka::{Client, TopicPartition};
 use crate::violation::Invariant::*;
@@ -31,16 +31,8 @@ impl<'a> DivergedGroup<'a> {
         group.commit(KEPT_OFFSET).await?;
         sleep(ERASURE_TIME).await;
         // Without later events, the commit's checkpoint would span the divergence, and the mirrors would fetch it again.
-        let published: Result<(), Box<dyn std::error::Error>> = async {
-            let client = context.client(origin);
-            let publisher = Box::pin(client.publisher(NAME, PublisherOptions::default())).await?;
-            for partition in 0..PARTITIONS {
-                publisher.send(Event::new("kept").to_partition(Partition(partition))).await?.await?;
-            }
-            Ok(())
-        }
-        .await;
-        published.map_err(|error| Progress.violated(format!("cannot publish to {NAME}: {error}")))?;
+        let events = (0..PARTITIONS).map(|partition| Event::new("kept").to_partition(Partition(partition)));
+        publish(context.client(origin), NAME, events).await?;
         // A purge after the rollback would also bring the commit back.
         context.cluster.nodes[0].stop_erasing_quickly().expect("the configuration is rewritten");
         Ok(group)

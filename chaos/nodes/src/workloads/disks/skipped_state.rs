@@ -1,7 +1,7 @@
 //! Lets the first region discard replaced group state that the second has not mirrored, and stops it while the second
 //! catches up. A failover must not continue from that incomplete copy.
 
-use meridian_sdk::{Event, PublisherOptions};
+use meridian_sdk::Event;
 use meridian_sim_hosts::control::Exit;
 use serde_json::Value;
 use tokio::time::sleep;
@@ -137,16 +137,11 @@ fn stop(node: &Node) {
 /// Publishes incompressible events to random partitions in the first region.
 async fn publish(context: &Context, tenant: &str, count: usize) -> Result<(), Violation> {
     let client = context.cluster.client(context.regions()[0], tenant, None);
-    let result: Result<(), Box<dyn std::error::Error>> = async {
-        let publisher = Box::pin(client.publisher(STREAM, PublisherOptions::default())).await?;
-        for number in 0..count {
-            let value: Vec<u8> = rand::random_iter().take(BACKLOG_EVENT_BYTES).collect();
-            publisher.send(Event::new(value).with_key(number.to_string())).await?.await?;
-        }
-        Ok(())
-    }
-    .await;
-    result.map_err(|error| Progress.violated(format!("cannot publish to {STREAM}: {error}")))
+    let events = (0..count).map(|number| {
+        let value: Vec<u8> = rand::random_iter().take(BACKLOG_EVENT_BYTES).collect();
+        Event::new(value).with_key(number.to_string())
+    });
+    super::publish(client, STREAM, events).await
 }
 
 /// Returns the position of the surviving tenant's group, or the description of the failed command.

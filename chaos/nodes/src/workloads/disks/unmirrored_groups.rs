@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use meridian_sdk::{Event, PublisherOptions};
+use kafka_protocol::ResponseError::GroupIdNotFound;
+use meridian_sdk::Event;
 use meridian_sim_hosts::control::{Fault, Impairment, inject};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{SETTLING_TIME, operate};
+use super::{SETTLING_TIME, operate, publish};
 use crate::context::Context;
 use crate::kafka::{Client, Error, Member, RETRY_BACKOFF, TopicPartition};
 use crate::violation::Invariant::*;
@@ -37,21 +38,13 @@ pub async fn run(context: &Context) -> Result<(), Violation> {
     let partition = TopicPartition { topic: format!("{active}.{STREAM}"), index: 0 };
     let scenario = Scenario { context, active, unaware, partition };
     context.command(active, &format!("stream create {STREAM} --partitions 1")).await?;
-    let published: Result<(), Box<dyn std::error::Error>> = async {
-        let client = context.client(active);
-        let publisher = Box::pin(client.publisher(STREAM, PublisherOptions::default())).await?;
-        for number in 0..END {
-            publisher.send(Event::new(number.to_string())).await?.await?;
-        }
-        Ok(())
-    }
-    .await;
-    published.map_err(|error| Progress.violated(format!("cannot publish to {STREAM}: {error}")))?;
+    publish(context.client(active), STREAM, (0..END).map(|number| Event::new(number.to_string()))).await?;
     Box::pin(scenario.behind_a_paused_link()).await?;
     Box::pin(scenario.in_an_isolated_region()).await?;
     Box::pin(scenario.after_an_overwritten_deletion()).await?;
     Box::pin(scenario.with_changes_in_all_regions()).await?;
-    Box::pin(scenario.with_an_interrupted_rewind()).await
+    Box::pin(scenario.with_an_interrupted_rewind()).await?;
+    Box::pin(scenario.with_an_interrupted_deletion()).await
 }
 
 fn failed(error: Error) -> Violation {
@@ -77,6 +70,22 @@ impl Scenario<'_> {
 
     async fn commit(&self, region: &'static str, group: &str, offset: i64) -> Result<(), Violation> {
         self.kafka(region).commit_offset(group, &self.partition, offset).await.map_err(failed)
+    }
+
+    /// Returns whether the region reports that the group is gone, rather than asking for a retry.
+    async fn delete(&self, region: &'static str, group: &str) -> Result<bool, Violation> {
+        match self.kafka(region).delete_group(group).await {
+            Ok(()) | Err(Error::Broker(GroupIdNotFound)) => Ok(true),
+            Err(error) if error.is_retriable() => Ok(false),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// Looks only at the region's own copy.
+    async fn is_listed(&self, region: &str, group: &str) -> Result<bool, Violation> {
+        let groups = self.context.client(region).admin().list_groups(Some(STREAM)).await;
+        let groups = groups.map_err(|error| Progress.violated(format!("cannot list groups: {error}")))?;
+        Ok(groups.iter().any(|listed| listed.group == group))
     }
 
     async fn check_offset(&self, group: &str, expected: i64) -> Result<(), Violation> {
@@ -205,6 +214,9 @@ impl Scenario<'_> {
         if let Ok(offset) = self.kafka(self.unaware).committed_offset("hidden", &self.partition).await {
             check_resumes_at("hidden", offset, PROCESSED)?;
         }
+        if self.delete(self.unaware, "hidden").await? {
+            return Err(LossesAreReported.violated("an isolated region reports an unmirrored group as gone"));
+        }
         sleep_until(healed_at + REPLACEMENT_TIME).await;
         self.set_links("resume").await?;
         context.count("unmirrored groups: changed in all regions");
@@ -231,5 +243,29 @@ impl Scenario<'_> {
         }
         sleep_until(healed_at + REPLACEMENT_TIME).await;
         self.commit(self.active, group, PROCESSED + 1).await
+    }
+
+    /// The regions are separated just after a deletion has taken effect. Its retry must not report that the group is gone.
+    async fn with_an_interrupted_deletion(&self) -> Result<(), Violation> {
+        let group = "half-deleted";
+        self.create_global(self.active, group, END).await?;
+        let (is_gone, healed_at) = tokio::try_join!(self.delete(self.active, group), async {
+            while self.is_listed(self.active, group).await? {}
+            Ok(self.isolate())
+        })?;
+        if !is_gone {
+            self.context.count("unmirrored groups: deletion interrupted");
+            sleep_until(healed_at + REPLACEMENT_TIME).await;
+            if !self.delete(self.active, group).await? {
+                return Err(
+                    Progress.violated("a deletion stays unconfirmed after the regions have reconnected")
+                );
+            }
+        }
+        if self.is_listed(self.unaware, group).await? {
+            return Err(LossesAreReported.violated("a group that was reported as gone can still fail over"));
+        }
+        sleep_until(healed_at + REPLACEMENT_TIME).await;
+        self.check_offset(group, -1).await
     }
 }

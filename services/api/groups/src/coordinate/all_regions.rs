@@ -43,6 +43,12 @@ pub(super) fn check_no_other_group(
     fail_if_any(call, regions, Reason::NodeUnreachable, "may exist in regions that are unreachable or behind")
 }
 
+/// Whether a request that finds no group must be retried, because it has not asked the other regions. That happens if this
+/// region was still on standby, or has deleted the group meanwhile.
+pub(super) fn is_absence_unconfirmed(call: &GroupRequestContext<'_>, state: &GroupState) -> bool {
+    state.group.is_none() && state.may_exist_elsewhere && needs_all_regions(call)
+}
+
 /// Checks that all regions mirror the group now, so that a rewind normally either fails without any effect or
 /// succeeds. Returns whether the rewind must be confirmed.
 pub(super) async fn prepare_rewind(call: &GroupRequestContext<'_>) -> Result<bool, ApiError> {

@@ -11,9 +11,9 @@ use meridian_storage::StateRow;
 use meridian_types::Cursor;
 use meridian_wire::{ApiError, Reason};
 
-use super::all_regions::{begin_rewind, confirm_rewind, prepare_rewind};
+use super::all_regions::{begin_rewind, confirm_rewind, is_absence_unconfirmed, prepare_rewind};
 use super::{GroupRequestContext, active_in_other_region_error};
-use crate::errors::group_not_found_error;
+use crate::errors::{group_not_found_error, not_leader_error};
 use crate::lookup::progress_rows;
 use crate::runtime::coordinator::{GroupState, QueueState};
 
@@ -29,6 +29,9 @@ impl GroupRequestContext<'_> {
         }
         if let Some(queue_state) = &state.queue_state {
             self.check_queue_unused(&queue_state.queue, action)?;
+        }
+        if is_absence_unconfirmed(self, state) {
+            return Err(not_leader_error());
         }
         let group = state.group.as_mut().ok_or_else(|| group_not_found_error(&self.id))?;
         if group.members.is_empty() {
@@ -148,6 +151,7 @@ impl GroupRequestContext<'_> {
             // beginning.
             let (mut rows, term) = (vec![group.tombstone_row(&self.id)], group.effective_term());
             (state.group, state.queue_state, state.term) = (None, None, term);
+            state.may_exist_elsewhere |= needs_confirmation;
             rows.extend(progress.into_iter().map(|row| StateRow { key: row.key, value: Bytes::new() }));
             state.last_write_ticket = self.coordinator.row_writer.enqueue(rows);
             state.last_write_ticket

@@ -13,10 +13,10 @@ use kafka_protocol::messages::{
 use meridian_types::{Cursor, Lane, Offset};
 use meridian_wire::{ApiError, v1};
 
+use super::all_regions::find_in_all_regions;
 use super::commit::{StreamOffsets, commit_stream_offsets};
 use super::native_groups::{
-    delete_group, get_consumer_group, get_group_or_queue, group_stream_name, list_consumer_groups,
-    list_groups_and_queues, resume_positions, stream_ref,
+    delete_group, get_consumer_group, get_group_or_queue, group_stream_name, resume_positions, stream_ref,
 };
 use super::share::{load_share_group_settings, share_group_has_members};
 use super::{error_code, permissions};
@@ -51,8 +51,7 @@ async fn delete_idle_group<C: Caller>(session: &Session<C>, id: &str) -> Result<
         group.wait_for_proxy_members_to_leave().await;
     }
     let to_group_error = |error| error_codes::to_kafka_group_error(&error);
-    let (groups, queues) =
-        list_groups_and_queues(caller, name.name.as_str()).await.map_err(to_group_error)?;
+    let (groups, queues) = find_in_all_regions(caller, &name).await.map_err(to_group_error)?;
     // Check for share group members only if no consumer group has this name. As in ListGroups, a consumer group takes
     // precedence over a queue of the same name on another stream.
     if groups.is_empty() && share_group_has_members(session, &name) {
@@ -115,8 +114,8 @@ async fn resolve_existing_group<C: Caller>(
 ) -> Result<GroupName, ResponseError> {
     let name = GroupName::resolve(session.caller(), id)?;
     session.groups().load(session.caller(), &name).await?;
-    let native_groups = list_consumer_groups(session.caller(), name.name.as_str()).await;
-    let is_missing = native_groups.map_err(|error| error_codes::to_kafka_group_error(&error))?.is_empty();
+    let native_groups = find_in_all_regions(session.caller(), &name).await;
+    let is_missing = native_groups.map_err(|error| error_codes::to_kafka_group_error(&error))?.0.is_empty();
     if is_missing { Err(ResponseError::GroupIdNotFound) } else { Ok(name) }
 }
 

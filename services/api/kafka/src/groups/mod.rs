@@ -5,6 +5,7 @@
 //! group*).
 
 mod aliases;
+mod all_regions;
 mod commit;
 mod consumer;
 mod delete;

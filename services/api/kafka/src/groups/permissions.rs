@@ -26,14 +26,18 @@ const MAX_STREAMS_PER_PERMISSION_CHECK: usize = 100;
 /// Stream name used in a denial's audit record when the client named no stream and can see none.
 const AUDIT_PLACEHOLDER_STREAM: &str = "__consumer_offsets";
 
-async fn has_permission<C: Caller>(caller: &C, permission: &str, resource: String) -> Result<bool, ApiError> {
+pub(super) async fn has_permission<C: Caller>(
+    caller: &C,
+    permission: &str,
+    resource: String,
+) -> Result<bool, ApiError> {
     let (principal, permission) = (String::new(), permission.to_owned());
     let request = v1::CheckAccessRequest { principal, permission, resource };
     let result = caller.call_rpc(request).await?;
     Ok(result.allowed)
 }
 
-fn group_resource_name(group: &GroupName, stream: &str) -> String {
+pub(super) fn group_resource_name(group: &GroupName, stream: &str) -> String {
     format!("{}/{stream}@{}", group.tenant, group.name)
 }
 

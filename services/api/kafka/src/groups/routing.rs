@@ -12,6 +12,7 @@ use kafka_protocol::messages::{self, ApiKey, GroupId};
 use kafka_protocol::protocol::{Encodable, StrBytes};
 
 use super::aliases::topics_in_subscription;
+use super::all_regions::find_in_all_regions;
 use super::native_groups::{is_on_excluded_stream, list_groups_and_queues};
 use super::{CONSUMER_PROTOCOL_TYPE, copy_to_arc_str};
 use crate::backend::{Caller, DomainView};
@@ -30,6 +31,7 @@ pub(crate) struct SingleGroupRequest {
     /// The topics that the request names. `None` stands for all topics on which the group has offsets.
     topics: Option<Vec<StrBytes>>,
     topic_pattern: Option<StrBytes>,
+    deletes_group: bool,
 }
 
 /// Splits a request into one request per group. Returns none if the API does not need a group's coordinator.
@@ -61,6 +63,7 @@ pub(crate) fn split_by_group(
                 topic_pattern: $pattern,
                 group_id: $request.group_id,
                 body: body.clone(),
+                deletes_group: false,
             }])
         }};
     }
@@ -74,7 +77,13 @@ pub(crate) fn split_by_group(
                 let (group_id, topics) = $id_and_topics;
                 request.$list = vec![$group];
                 let body = encode_body(&request, version)?;
-                parts.push(SingleGroupRequest { group_id, body, topics, topic_pattern: None });
+                parts.push(SingleGroupRequest {
+                    group_id,
+                    body,
+                    topics,
+                    topic_pattern: None,
+                    deletes_group: key == ApiKey::DeleteGroups,
+                });
             }
             Ok(parts)
         }};
@@ -230,7 +239,11 @@ async fn concerns_excluded_stream<C: Caller>(
     if request.topics.is_some() {
         return Ok(false);
     }
-    match list_groups_and_queues(caller, name.name.as_str()).await {
+    let found = match request.deletes_group {
+        true => Box::pin(find_in_all_regions(caller, name)).await,
+        false => list_groups_and_queues(caller, name.name.as_str()).await,
+    };
+    match found {
         Ok((groups, queues)) => {
             Ok(groups.iter().chain(&queues).any(|group| is_on_excluded_stream(caller, domain, group)))
         }

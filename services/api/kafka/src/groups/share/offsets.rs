@@ -29,6 +29,7 @@ use uuid::Uuid;
 use super::settings::initial_queue_settings;
 use super::{ShareError, error_code_and_message, share_group_has_members};
 use crate::coordinator::GroupName;
+use crate::groups::all_regions::find_in_all_regions;
 use crate::groups::native_groups::{delete_group, get_queue, group_stream_name, list_queues, stream_ref};
 use crate::groups::str_bytes;
 use crate::session::Session;
@@ -244,7 +245,7 @@ async fn delete_offsets<C: Caller>(
     request: DeleteShareGroupOffsetsRequest,
 ) -> Result<Vec<DeleteShareGroupOffsetsResponseTopic>, ShareError> {
     let (caller, name) = (session.caller(), require_empty_group(session, &request.group_id)?);
-    let queues = list_queues(caller, name.name.as_str()).await?;
+    let (_, queues) = find_in_all_regions(caller, &name).await?;
     if queues.is_empty() {
         return Err(ResponseError::GroupIdNotFound.into());
     }

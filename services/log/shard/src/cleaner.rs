@@ -16,6 +16,7 @@ use meridian_storage::{
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
 
+use crate::compaction_backlog::CompactionBacklog;
 use crate::compaction_order::CompactionOrder;
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion, is_nearly_full};
@@ -106,6 +107,7 @@ pub(crate) struct VolumeCleaner {
     release_time_by_file: BTreeMap<u64, Instant>,
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
+    backlog: CompactionBacklog,
     order: CompactionOrder,
     file_scans: FileScans,
     /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
@@ -160,6 +162,7 @@ impl VolumeCleaner {
             disk_pressure,
             last_write_round_by_compacted_file,
             files_to_compact,
+            backlog: CompactionBacklog::default(),
             order: CompactionOrder::default(),
             file_scans: FileScans::default(),
             release_time_by_file: BTreeMap::new(),
@@ -230,6 +233,7 @@ impl VolumeCleaner {
             }
             files_to_compact.retain(|file| *file != active_file);
         }
+        self.backlog.record_pass(&files_to_compact);
         if self.reader.reclaims_padding() {
             self.add_sparse_files(&mut files_to_compact);
         }
@@ -255,7 +259,7 @@ impl VolumeCleaner {
     /// Adds the files whose padding is worth reclaiming.
     fn add_sparse_files(&mut self, files: &mut Vec<u64>) {
         let start = Instant::now();
-        self.sparse_files.measure(self.reader.volume());
+        self.sparse_files.measure(self.reader.volume(), self.backlog.is_behind());
         self.measuring_time = start.elapsed();
         let selected: HashSet<u64> = files.iter().copied().collect();
         let is_eligible = |file: u64| {
@@ -617,9 +621,9 @@ impl VolumeCleaner {
     /// compacted now.
     fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
         let (index, volume) = (self.reader.index(), self.reader.volume());
-        let is_urgent = self.is_urgent();
+        let is_urgent = self.is_urgent() || self.backlog.is_behind();
         let scan = self.file_scans.take(volume, file, &self.files_to_compact, is_urgent);
-        // Scanning the file is CPU-intensive, so run it at low priority unless publishes need the space.
+        // Scanning the file is CPU-intensive, so run it at low priority unless space is low or dead data accumulates.
         let scan_result = thread::scope(|scope| {
             let scan_thread = scope.spawn(|| {
                 if !is_urgent {

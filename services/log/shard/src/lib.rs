@@ -16,6 +16,7 @@ mod checkpoint_batch;
 pub mod checkpoint_queue;
 mod checkpoint_repair;
 mod cleaner;
+mod compaction_backlog;
 mod compaction_order;
 mod compaction_throttle;
 mod copies;

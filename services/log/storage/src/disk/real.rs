@@ -235,7 +235,7 @@ impl WriteTimer {
         {
             let (rounds, way) = (if is_for_large_writes { "large" } else { "small" }, mode.name());
             let (mb_per_sec, other_mb_per_sec) = (mb_per_sec.round(), other_mb_per_sec.round());
-            tracing::info!(
+            tracing::debug!(
                 rounds,
                 way,
                 mb_per_sec,

@@ -16,7 +16,6 @@ use meridian_storage::{
 use meridian_types::home::ORDER_PARTITION;
 use meridian_types::{Clock, Lane, Offset, Seq, ShardId, Timestamp};
 
-use crate::compaction_backlog::CompactionBacklog;
 use crate::compaction_order::CompactionOrder;
 use crate::compaction_throttle::CompactionThrottle;
 use crate::disk_pressure::{DiskFullPolicy, DiskPressureHandler, EarlyDeletion, is_nearly_full};
@@ -24,6 +23,7 @@ use crate::file_scans::FileScans;
 use crate::lane_starts::{OldestEventTimeCache, record_expiries, record_lane_starts, trim_lane_before};
 use crate::retention::{LaneRetention, first_offset_after_time, start_offset_for_size_limit};
 use crate::retention_clock::{RetentionClock, add_duration};
+use crate::scan_priority::ScanPriority;
 use crate::sparse_files::SparseFiles;
 use crate::{LogReader, ReadError, RetentionLookup};
 
@@ -107,7 +107,7 @@ pub(crate) struct VolumeCleaner {
     release_time_by_file: BTreeMap<u64, Instant>,
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
-    backlog: CompactionBacklog,
+    scan_priority: ScanPriority,
     order: CompactionOrder,
     file_scans: FileScans,
     /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
@@ -162,7 +162,7 @@ impl VolumeCleaner {
             disk_pressure,
             last_write_round_by_compacted_file,
             files_to_compact,
-            backlog: CompactionBacklog::default(),
+            scan_priority: ScanPriority::default(),
             order: CompactionOrder::default(),
             file_scans: FileScans::default(),
             release_time_by_file: BTreeMap::new(),
@@ -233,7 +233,6 @@ impl VolumeCleaner {
             }
             files_to_compact.retain(|file| *file != active_file);
         }
-        self.backlog.record_pass(&files_to_compact);
         if self.reader.reclaims_padding() {
             self.add_sparse_files(&mut files_to_compact);
         }
@@ -259,7 +258,10 @@ impl VolumeCleaner {
     /// Adds the files whose padding is worth reclaiming.
     fn add_sparse_files(&mut self, files: &mut Vec<u64>) {
         let start = Instant::now();
-        self.sparse_files.measure(self.reader.volume(), self.backlog.is_behind());
+        let written_bytes = self.written_bytes();
+        let scan_count =
+            self.sparse_files.measure(self.reader.volume(), self.scan_priority.is_low(written_bytes));
+        self.record_scans(scan_count, written_bytes);
         self.measuring_time = start.elapsed();
         let selected: HashSet<u64> = files.iter().copied().collect();
         let is_eligible = |file: u64| {
@@ -324,19 +326,27 @@ impl VolumeCleaner {
         }
     }
 
+    /// Returns the bytes ever written to the volume.
+    fn written_bytes(&self) -> u64 {
+        let (active_file, write_position) = self.reader.volume().write_position();
+        active_file * self.writer.file_bytes() + write_position
+    }
+
+    /// Records scans that began when the volume had `written_bytes`.
+    fn record_scans(&mut self, file_count: usize, written_bytes: u64) {
+        if file_count > 0 {
+            let written = written_bytes..self.written_bytes();
+            self.scan_priority.record_scan(file_count as u64 * self.writer.file_bytes(), written);
+        }
+    }
+
     fn update_throttle(&mut self) {
         let (volume, dead_bytes_by_file) = (self.reader.volume(), self.reader.index().dead_bytes_by_file());
-        let (active_file, write_position) = volume.write_position();
         let file_bytes = self.writer.file_bytes();
         let live_bytes_in =
             |file: &u64| file_bytes.saturating_sub(dead_bytes_by_file.get(file).map_or(0, |dead| dead.bytes));
         let bytes_to_rewrite = self.files_to_compact.iter().map(live_bytes_in).sum();
-        self.throttle.update(
-            Instant::now(),
-            active_file * file_bytes + write_position,
-            volume.stored_bytes(),
-            bytes_to_rewrite,
-        );
+        self.throttle.update(Instant::now(), self.written_bytes(), volume.stored_bytes(), bytes_to_rewrite);
     }
 
     /// Compacts a file, or schedules a retry if that is not possible now. Blocks.
@@ -620,10 +630,10 @@ impl VolumeCleaner {
     /// Rewrites the live frames of a file. Returns the number of the file's last write round, or `None` if it cannot be
     /// compacted now.
     fn rewrite_live_frames(&mut self, file: u64) -> Result<Option<u64>, CompactionError> {
-        let (index, volume) = (self.reader.index(), self.reader.volume());
-        let is_urgent = self.is_urgent() || self.backlog.is_behind();
-        let scan = self.file_scans.take(volume, file, &self.files_to_compact, is_urgent);
-        // Scanning the file is CPU-intensive, so run it at low priority unless space is low or dead data accumulates.
+        let (written_bytes, scanned_ahead) = (self.written_bytes(), self.file_scans.count());
+        let is_urgent = self.is_urgent() || !self.scan_priority.is_low(written_bytes);
+        let scan = self.file_scans.take(self.reader.volume(), file, &self.files_to_compact, is_urgent);
+        // Scanning the file is CPU-intensive, so run it at low priority unless space is low or scans are too slow.
         let scan_result = thread::scope(|scope| {
             let scan_thread = scope.spawn(|| {
                 if !is_urgent {
@@ -633,6 +643,8 @@ impl VolumeCleaner {
             });
             scan_thread.join()
         });
+        self.record_scans(1 + self.file_scans.count().saturating_sub(scanned_ahead), written_bytes);
+        let (index, volume) = (self.reader.index(), self.reader.volume());
         let Some(mut plan) = scan_result.unwrap_or(Ok(None))? else { return Ok(None) };
         let is_purge = index
             .dead_bytes_by_file()

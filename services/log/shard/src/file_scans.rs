@@ -51,6 +51,11 @@ impl FileScans {
         self.0.remove(&file).flatten()
     }
 
+    /// Returns the number of complete scans that are waiting.
+    pub fn count(&self) -> usize {
+        self.0.values().flatten().count()
+    }
+
     /// Returns whether a complete scan of `file` is waiting.
     pub fn has_scan(&self, file: u64) -> bool {
         self.0.get(&file).is_some_and(Option::is_some)

@@ -24,9 +24,8 @@ const UNREADABLE_FILE_RETRY_DELAY: Duration = Duration::from_secs(3600);
 pub(crate) struct SparseFiles(BTreeMap<u64, (Option<FileDensity>, Instant)>);
 
 impl SparseFiles {
-    /// Measures some of the files that are not measured yet, newest first. Blocks compaction, so its scans have a low
-    /// priority only while that keeps up.
-    pub fn measure(&mut self, volume: &VolumeReader, is_compaction_behind: bool) {
+    /// Measures some of the files that are not measured yet, newest first. Blocks, and returns how many it had to scan.
+    pub fn measure(&mut self, volume: &VolumeReader, is_low_priority: bool) -> usize {
         let files: Vec<u64> = volume.file_numbers_and_lengths().into_iter().map(|(file, _)| file).collect();
         self.0.retain(|file, (density, measured_at)| {
             files.binary_search(file).is_ok()
@@ -42,9 +41,9 @@ impl SparseFiles {
         for pair in unmeasured {
             let density = FileDensity::estimate(volume, pair[0], pair[1]).or_else(|| {
                 scan_count += 1;
-                match is_compaction_behind {
-                    true => FileDensity::scan(volume, pair[0]),
-                    false => scan_at_low_priority(volume, pair[0]),
+                match is_low_priority {
+                    true => scan_at_low_priority(volume, pair[0]),
+                    false => FileDensity::scan(volume, pair[0]),
                 }
             });
             self.0.insert(pair[0], (density, Instant::now()));
@@ -52,6 +51,7 @@ impl SparseFiles {
                 break;
             }
         }
+        scan_count
     }
 
     /// Returns the written length of a file that was sealed early. After a restart, the volume may not know it.

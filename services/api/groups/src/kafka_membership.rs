@@ -38,7 +38,7 @@ pub(crate) async fn read_or_replace_kafka_membership(
     let domain_term = request.domain_term.unwrap_or_default();
     let replacement = &v1::StoredKafkaMembership { domain_term, ..replacement.clone() };
     let write_ticket = {
-        let _lock = coordinator.kafka_membership_write_lock.lock().await;
+        let _lock = coordinator.kafka_membership_locks.lock(&key).await;
         let current = read_kafka_membership(manager, coordinator, id, key.clone()).await?;
         if !is_active_term(manager, id, request.domain_term) {
             return Err(home_unavailable_error());
@@ -80,7 +80,7 @@ async fn adopt_membership(
         let mirrored = read_mirrored_membership(manager, shard, node, key.clone()).await?;
         newest = std::cmp::max_by_key(newest, mirrored, |membership| membership.domain_term);
     }
-    let _lock = coordinator.kafka_membership_write_lock.lock().await;
+    let _lock = coordinator.kafka_membership_locks.lock(&key).await;
     let current = read_kafka_membership(manager, coordinator, id, key.clone()).await?;
     if newest.domain_term > term || !is_active_term(manager, id, Some(term)) {
         return Err(home_unavailable_error());

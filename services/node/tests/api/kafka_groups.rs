@@ -1,6 +1,7 @@
 //! Kafka consumer groups: IDs that several teams use, rejected joins, and coordinator restarts.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use futures::future::join_all;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::consumer_protocol_assignment::TopicPartition;
 use kafka_protocol::messages::join_group_request::JoinGroupRequestProtocol;
@@ -17,6 +18,7 @@ use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use meridian_access::{AUDIT_STREAM_NAME, AuditEvent, AuditStage};
 use meridian_sdk::{Client, ClientOptions, ConsumerOptions, Item};
 use meridian_types::TenantName;
+use meridian_wire::v1;
 
 use crate::access::{create_service_account, owner_admin, read_owner_key, stream_settings};
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
@@ -316,4 +318,39 @@ async fn consumer_protocol_member_survives_a_coordinator_restart() {
     let resume_response = client.call(1, request.with_member_epoch(join_response.member_epoch)).await;
     assert_eq!((resume_response.error_code, resume_response.member_epoch), (0, join_response.member_epoch));
     assert_eq!(resume_response.assignment, join_response.assignment);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_changes_of_many_groups_share_commits() {
+    const GROUPS: u64 = 32;
+    simulate!();
+    let node = TestNode::start_with(|config| {
+        config.cluster.regions[0].shards = 1;
+        add_kafka_listener(config);
+    })
+    .await;
+    node.create_stream("orders", 1).await;
+    let mut members = Vec::new();
+    for number in 0..GROUPS {
+        let join = ConsumerGroupHeartbeatRequest::default()
+            .with_group_id(GroupId(format!("app-{number}").into()))
+            .with_member_id(StrBytes::from_static_str("member"))
+            .with_rebalance_timeout_ms(60_000)
+            .with_subscribed_topic_names(Some(vec![to_topic_name("orders")]))
+            .with_topic_partitions(Some(Vec::new()));
+        let mut client = KafkaClient::connect(&node).await;
+        let code = retry_while_not_coordinator(async || client.call(1, join.clone()).await.error_code).await;
+        assert_eq!(code, 0);
+        members.push((client, join.with_rebalance_timeout_ms(30_000)));
+    }
+
+    let applied_frames = async || {
+        let response = node.cluster().list_shards(v1::ListShardsRequest::default()).await.unwrap();
+        response.into_inner().shards[0].applied
+    };
+    let before = applied_frames().await;
+    let responses = join_all(members.iter_mut().map(|(client, change)| client.call(1, change.clone()))).await;
+    assert!(responses.iter().all(|response| response.error_code == 0), "{responses:?}");
+    let frames = applied_frames().await - before;
+    assert!((1..GROUPS / 2).contains(&frames), "{frames} commits for {GROUPS} changes");
 }

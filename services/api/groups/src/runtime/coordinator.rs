@@ -20,6 +20,7 @@ use tokio::sync::{Notify, OnceCell, watch};
 
 use super::last_stored::LatestHlcReader;
 use super::memory::{GroupMemoryBudget, MemoryReservation, estimate_group_bytes};
+use super::row_locks::RowLocks;
 use super::row_writer::{COMMIT_TIMEOUT, CommitError, RewriteKeys, RowWriter, WriteTicket};
 use super::waiters::WaitingWorkers;
 
@@ -212,7 +213,8 @@ pub struct Coordinator {
     /// Notified when a transaction has ended on all its participants.
     pub transaction_ended: watch::Sender<()>,
     /// Makes updates of Kafka membership rows atomic: held from reading a row's version until the new row is queued.
-    pub kafka_membership_write_lock: tokio::sync::Mutex<()>,
+    /// That read waits for a commit, so a lock for the whole shard would allow only one group's update per commit.
+    pub kafka_membership_locks: RowLocks,
 }
 
 impl Coordinator {
@@ -472,7 +474,7 @@ impl Coordinators {
             transactions: OnceCell::new(),
             inherited_move_fences: OnceLock::new(),
             transaction_ended: watch::Sender::new(()),
-            kafka_membership_write_lock: tokio::sync::Mutex::default(),
+            kafka_membership_locks: RowLocks::default(),
         });
         coordinators_by_shard.insert(leader.id, coordinator.clone());
         tokio::spawn(run_coordinator_ticker(

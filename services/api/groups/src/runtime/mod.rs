@@ -8,5 +8,6 @@ pub mod coordinator;
 pub(crate) mod home_nodes;
 pub mod last_stored;
 pub mod memory;
+pub(crate) mod row_locks;
 pub(crate) mod row_writer;
 pub(crate) mod waiters;
